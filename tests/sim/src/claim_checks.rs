@@ -61,7 +61,7 @@ impl SimWorld {
         }
     }
 
-    fn valid_receipts(&self) -> Vec<&Receipt> {
+    pub(crate) fn valid_receipts(&self) -> Vec<&Receipt> {
         let receipts = self.engines.iter().filter_map(|engine| {
             let EngineStage::Licensed(licensed) = &engine.stage else { return None };
             let receipt = licensed.content.as_ref()?;

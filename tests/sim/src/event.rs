@@ -6,6 +6,7 @@ use std::cmp::Ordering;
 use std::collections::BinaryHeap;
 
 use leasehold_core::allocator::message::{HeartbeatRequest, OpenLeaseRequest};
+use leasehold_core::grantor::AutonomyRecord;
 use leasehold_core::grantor::message::{
     CheckoutItem, Denial, LedgerOperation, PeerResponse, Recall,
 };
@@ -112,6 +113,10 @@ pub(crate) enum SimEvent {
         machine: MachineIndex,
     },
     FinalCheck(FinalCheckStep),
+    RecordSaved {
+        process: ProcessIndex,
+        record: Box<AutonomyRecord>,
+    },
 }
 
 /// The steps of the final check, after the last fault.

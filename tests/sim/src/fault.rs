@@ -124,6 +124,11 @@ pub(crate) enum SimFault {
     ChangeTimings(Timings),
     Order(FailoverOrder),
     Tenants(TenantFault),
+    /// An operator gives a set an unlimited autonomy at `home`, or takes it back.
+    Place {
+        set: &'static str,
+        home: Option<&'static str>,
+    },
 }
 
 /// An operator's order for sites and backup sets. Site 0 is the one that the backup set covers.

@@ -80,6 +80,7 @@ impl SimWorld {
                     self.machines[machine].apply_stalled_until = self.now + lasts;
                 }
             }
+            SimFault::Place { set, home } => self.place(set, home),
             SimFault::NewEntitlement => self.replace_entitlement(),
             SimFault::ChangeTimings(timings) => self.change_timings(timings),
             SimFault::Tenants(fault) => self.apply_tenant_fault(fault),
@@ -132,7 +133,11 @@ impl SimWorld {
         // again.
         let ledger = std::mem::take(&mut dead.replica.ledger);
         let applied = dead.applied;
-        if self.machines[machine].disk.applied == 0 || !self.rng.chance_per_mille(200) {
+        // With a record, it would grant from that old state, but a real node replays its own log first.
+        if self.machines[machine].disk.applied == 0
+            || self.machines[machine].record.is_some()
+            || !self.rng.chance_per_mille(200)
+        {
             self.machines[machine].disk = SimDisk { applied, ledger };
         }
     }
@@ -164,11 +169,22 @@ impl SimWorld {
 
     /// Stops a drained process: it gives up its lease and ends.
     pub(crate) fn stop(&mut self, process: ProcessIndex, downtime: TrueTime) {
-        let machine = self.processes[process].machine;
         let now = self.clock_of(process);
         let close = self.processes[process].grantor.retire(now);
         let close: Vec<_> = close.into_iter().map(|command| self.mutated_close(command)).collect();
+        self.processes[process].stopping.get_or_insert((close, downtime));
         self.run_until_idle(process);
+        self.finish_stop(process);
+    }
+
+    /// Ends a process that has retired, as soon as its record is on the disk.
+    pub(crate) fn finish_stop(&mut self, process: ProcessIndex) {
+        let state = &mut self.processes[process];
+        let machine = state.machine;
+        let Some((close, downtime)) = state.stopping.take_if(|_| state.grantor.is_record_saved())
+        else {
+            return;
+        };
         let leader = self.raft.leader.map(|leader| self.processes[leader].machine);
         // The lease is closed only if the node can reach a leader.
         if let Some(leader) = leader

@@ -112,6 +112,7 @@ impl SimWorld {
             }
         }
         commands.extend(self.undo_order_commands());
+        commands.extend(self.declarations_of_gone_nodes());
         if !commands.is_empty() && self.raft.leader.is_some() {
             self.append(commands, None);
         }

@@ -24,6 +24,7 @@
 //! | `event_counts`, `coverage` | counts of each kind of event, and the kinds that must occur |
 //! | `mutation`, `message_mutations`, `timing_mutations` | rules that are removed to test the simulator |
 //! | `tenants` | policies and evictions among the faults, with their checks and scenes |
+//! | `two_sites` | unlimited autonomy among the faults, with its checks |
 //! | `metering` | a simulation of billed usage, which must be counted once |
 //! | `vendor` | a simulation of 200 days with a vendor that can't always be reached |
 //! | `crowd` | a simulation of many features and calls, with the real SDK in the engines |
@@ -73,6 +74,7 @@ mod tenants;
 mod testbed;
 mod timing_mutations;
 mod trace;
+mod two_sites;
 pub mod vendor;
 mod waiters;
 mod wake;
@@ -84,6 +86,7 @@ pub use event_counts::EventCounts;
 pub use mutation::Mutation;
 pub use runner::{
     MAX_SEEDS, SeedReport, SeedsSummary, digest, find_detecting_seed, run, run_many,
-    run_metering_many, run_tenants_many, run_traced,
+    run_metering_many, run_tenants_many, run_traced, run_two_sites_many,
 };
 pub use tenants::FIRST_TENANT_SEED;
+pub use two_sites::FIRST_TWO_SITE_SEED;

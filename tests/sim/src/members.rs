@@ -65,6 +65,7 @@ impl SimWorld {
         let host = &mut self.machines[machine];
         host.node = new_node;
         host.disk = Default::default();
+        host.record = None;
         host.predecessors.clear();
         let admit =
             Command::Admit { node: new_node, site: host.site.clone(), name: node_name(new_node) };

@@ -4,7 +4,7 @@
 //!
 //! The state machines of `core` (the ledger, each node's grantor and the leader's allocator) stay
 //! unchanged. The simulator tampers with their inputs and outputs instead. This file lists all
-//! mutations. `timing_mutations`, `message_mutations`, `tenants` and `service` implement them.
+//! mutations. `timing_mutations`, `message_mutations`, `tenants`, `two_sites` and `service` implement them.
 //!
 //! T is the duration of a node's lease, TTL the lifetime of a checkout without a renewal, and ρ the
 //! largest error of a clock's rate. An autonomy is how long an isolated site may keep granting.
@@ -349,6 +349,28 @@ mutations! {
     /// Unfreezing: the wait begins with the lease's end, although a call moved to the node after it.
     WaitIgnoresLaterMove = ("frozen units don't wait for a call that came late", 6)
         => ["service: units granted twice"],
+    /// Unlimited autonomy: the ledger frees the standby units of a silent node when its lease is over.
+    StandbyUnitsFreed = ("standby units are freed after one lease", 2_000_000_001) => ["although its lease"],
+    /// Unlimited autonomy: a fence frees the units of a machine that is off, although it may boot again.
+    PoweredOffFrees = ("a powered-off node loses its unlimited units", 2_000_000_001) => ["although its lease"],
+    /// Unlimited autonomy: the removal of a node frees its units.
+    RemovalFrees = ("a removal frees unlimited units", 2_000_000_001) => ["although its lease"],
+    /// Unlimited autonomy: a new lease frees the units of the old one.
+    OpenLeaseFrees = ("a new lease frees unlimited units", 2_000_000_001) => ["although its lease"],
+    /// Unlimited autonomy: a node gives units away before its record has shrunk.
+    RecordShrinksLate = ("the record shrinks after a return", 2_000_000_001) => ["engines may use"],
+    /// Unlimited autonomy: after a crash, all recorded units are free.
+    CrashedNodeGrantsAtOnce = ("a crashed node grants at once", 2_000_000_001) => ["engines may use"],
+    /// Unlimited autonomy: a restarted node returns units that earlier calls may use.
+    UnclaimedUnitsReturned = ("a crashed node returns unclaimed units", 2_000_000_001) => ["engines may use"],
+    /// Unlimited autonomy: the record lacks the checkouts that have left with their units.
+    HandedOverCallRenewed = ("a crashed node renews a call that it has handed over", 2_000_000_001) => ["was handed over has claimed"],
+    /// Unlimited autonomy: the list of a planned stop stays on the disk.
+    StopListUsedTwice = ("the list of a planned stop is used twice", 2_000_000_001) => ["engines may use"],
+    /// Unlimited autonomy: the ledger does not adopt what an isolated node has activated.
+    ActivationNotReported = ("an activation is never reported", 2_000_000_001) => ["never counts"],
+    /// Unlimited autonomy: an adopted activation stays on the disk.
+    ActivationReportedTwice = ("an activation is reported twice", 2_000_000_001) => ["counts twice"],
 }
 
 impl Mutation {
@@ -372,7 +394,7 @@ impl Mutation {
 
     /// Where the search for a detecting seed begins.
     pub(crate) fn first_seed(self) -> u64 {
-        if self.known_seed() < FIRST_TENANT_SEED { 0 } else { FIRST_TENANT_SEED }
+        self.known_seed() / FIRST_TENANT_SEED * FIRST_TENANT_SEED
     }
 
     /// Whether the mutation belongs to the metering simulation, and not to that of the cluster.

@@ -9,6 +9,7 @@ use leasehold_core::time::Timings;
 use crate::clock::{MS, SECOND, TrueTime};
 use crate::fault::{self, SimFault};
 use crate::rng::SeededRng;
+use crate::two_sites::FIRST_TWO_SITE_SEED;
 
 /// How severe the faults of a run are, and which guarantees therefore apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +42,7 @@ pub(crate) struct RunPlan {
     pub(crate) repeats_freezes: bool,
     /// Whether the long partitions all hit a node with an autonomy.
     pub(crate) targets_autonomy: bool,
+    pub(crate) has_unlimited_sets: bool,
     pub(crate) machines: usize,
     pub(crate) sites: usize,
     pub(crate) engines: usize,
@@ -136,6 +138,7 @@ impl RunPlan {
                 || rng.chance_per_mille(600),
             repeats_freezes: seed.is_multiple_of(11),
             targets_autonomy: seed % 32 == 15,
+            has_unlimited_sets: seed >= FIRST_TWO_SITE_SEED,
             machines,
             sites: if rng.chance_per_mille(300) { 1 } else { 2 },
             engines: usize::try_from(rng.between(5, 14)).unwrap_or(5),
@@ -149,6 +152,10 @@ impl RunPlan {
         };
         if profile == FaultProfile::Overlapping && rng.chance_per_mille(300) {
             plan.midnight_at = Some(rng.below(heal_at));
+        }
+        if plan.has_unlimited_sets {
+            plan.sites = 2;
+            plan.machines = if profile == FaultProfile::SingleFault { 3 } else { 2 + rng.index(3) };
         }
         plan.faults = fault::schedule(&plan, rng);
         for (at, timings) in &plan.timing_changes {

@@ -18,6 +18,7 @@ use leasehold_core::grantor::{Grantor, GrantorConfig};
 use leasehold_core::id::{
     CheckoutId, ClientId, Epoch, NodeId, PoolId, ProcessId, RequestId, TenantId,
 };
+use leasehold_core::ledger::command::Command;
 use leasehold_core::ledger::{Catalog, Replica};
 use leasehold_core::time::{Moment, Now, Timings};
 
@@ -45,6 +46,8 @@ pub(crate) struct SimProcess {
     /// Effects that were not performed yet when the process was paused.
     pub(crate) deferred_effects: Vec<GrantorEffect>,
     pub(crate) is_draining: bool,
+    /// The last commands of a process that has retired, and its downtime.
+    pub(crate) stopping: Option<(Vec<Command>, TrueTime)>,
     pub(crate) replica: Replica,
     /// The number of log entries that the process has applied.
     pub(crate) applied: usize,
@@ -129,6 +132,7 @@ impl SimProcess {
             backlog: Vec::new(),
             deferred_effects: Vec::new(),
             is_draining: false,
+            stopping: None,
             replica: Replica::default(),
             applied: 0,
             is_apply_scheduled: false,
@@ -234,7 +238,14 @@ impl SimWorld {
                     .and_modify(|received| received.receipt.clone_from(&receipt));
                 match early_denial {
                     None => {
+                        let may_claim = self.plan.has_unlimited_sets;
+                        let unclaimed =
+                            |grantor: &Grantor| may_claim.then(|| grantor.status().unclaimed_units);
+                        let unclaimed_before = unclaimed(&state.grantor);
                         state.grantor.handle_renew(now, client, &receipt, age_ms, &usage, ticket);
+                        if unclaimed(&state.grantor) < unclaimed_before {
+                            self.check_claim(&receipt);
+                        }
                     }
                     Some(reason) => {
                         self.send_answer(process, ticket, GrantorResponse::Denied(reason.into()));
@@ -427,6 +438,7 @@ impl SimWorld {
             ));
         }
         self.check_grantor(process);
+        self.check_free_unlimited_units(process);
         self.record_reported_calls(process);
         self.record_busy_pools(process);
         self.set_wake(process);
@@ -449,7 +461,7 @@ impl SimWorld {
             GrantorEffect::Answer { ticket, answer } => {
                 return self.send_answer(process, ticket, answer);
             }
-            GrantorEffect::SaveRecord(_) => unreachable!("no set has an unlimited autonomy"),
+            GrantorEffect::SaveRecord(record) => return self.begin_record_write(process, record),
             GrantorEffect::SendRequest(request) => request,
         };
         let key = request.key();
@@ -463,6 +475,9 @@ impl SimWorld {
                 (leader, SimPeerRequest::Open(open))
             }
             PeerRequest::Heartbeat { epoch, seq, last_answered_seq, since, report } => {
+                if !report.autonomy.activations.is_empty() {
+                    self.note_activation(process, true);
+                }
                 let applied = Some(self.processes[process].replica.ledger.checkpoint());
                 let heartbeat = HeartbeatRequest {
                     node,

@@ -189,6 +189,7 @@ impl SimWorld {
         let index = self.raft.committed;
         self.raft.committed += 1;
         let mut commands = std::mem::take(&mut self.raft.log[index].commands);
+        self.mutate_entry(&mut commands);
         let mut outcomes = Vec::with_capacity(commands.len());
         for command in &mut commands {
             self.mutate_before_commit(command);
@@ -226,6 +227,8 @@ impl SimWorld {
             }
             self.count_command(command, &outcome);
             self.kill_after_merge(command, &outcome);
+            self.kill_after_giving_away(command);
+            self.check_unlimited_command(command);
             outcomes.push(outcome);
         }
         self.raft.log[index].commands = commands;

@@ -22,6 +22,7 @@ use crate::engine::{EngineRpc, EngineStage, LicensedCall, NodeSlot};
 use crate::event::{EngineIndex, MachineIndex, ProcessIndex};
 use crate::network::{DeliveryOutcome, NetworkPeer};
 use crate::plan::REQUEST_TIMEOUT;
+use crate::two_sites::MAX_WRITE_TIME;
 use crate::world::SimWorld;
 
 /// A failed attempt to renew.
@@ -226,6 +227,7 @@ impl SimWorld {
             let here = NetworkPeer::Machine(machine);
             let there = NetworkPeer::Machine(holder_machine);
             self.unready_reason_since(holder_machine, from).is_none()
+                && !self.must_stay_at(holder_machine, machine, receipt, from)
                 && self.partitions.partitioned_until(here, there) < from
         });
         if is_reachable && !self.is_too_slow(5, ARRIVAL_DELAY) {
@@ -308,7 +310,8 @@ impl SimWorld {
     /// after the other, and `extra_time`. All of that must fit into [`MOVE_TIMEOUT`].
     fn is_too_slow(&self, operations: u64, extra_time: TrueTime) -> bool {
         let network = &self.plan.network;
-        let operation = 2 * network.peer_delay.max + network.commit_delay.max + 10 * MS;
+        let write = if self.plan.has_unlimited_sets { 2 * MAX_WRITE_TIME } else { 0 };
+        let operation = 2 * network.peer_delay.max + network.commit_delay.max + 10 * MS + write;
         let longest = operations * operation + extra_time + 2 * network.peer_delay.max;
         self.plan.timings.extend_for_drift(longest) > MOVE_TIMEOUT
     }

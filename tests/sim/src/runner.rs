@@ -18,6 +18,7 @@ use crate::mutation::Mutation;
 use crate::plan::PROFILE_PERIOD;
 use crate::service;
 use crate::tenants::{FIRST_TENANT_SEED, scenes};
+use crate::two_sites::FIRST_TWO_SITE_SEED;
 use crate::world::SimWorld;
 
 /// The result of one seed.
@@ -53,7 +54,7 @@ pub(crate) type SeedProgressFn<'a> = &'a (dyn Fn(&SeedReport, &SeedsSummary) + S
 /// If this many seeds don't detect a mutation, it has survived. All known mutations need far fewer.
 pub const MAX_SEEDS: u64 = 2_000;
 /// After this many failures, the remaining seeds are not run.
-const MAX_FAILURES: usize = 20;
+const MAX_FAILURES: usize = 200;
 
 impl SeedReport {
     /// The broken rule, the version, and the command that replays the seed.
@@ -104,11 +105,12 @@ fn run_world(seed: u64, mutation: Option<Mutation>, is_traced: bool) -> SeedRepo
     let is_metering_mutation = mutation.is_some_and(Mutation::affects_metering);
     // A failed assertion in a state machine counts as a violation, too.
     let panic = catch_unwind(AssertUnwindSafe(|| {
-        if is_metering_mutation || mutation.is_none() {
+        let runs_all = mutation.is_none() && seed < FIRST_TWO_SITE_SEED;
+        if is_metering_mutation || runs_all {
             world.violation = metering::run(seed, mutation, &mut world.event_counts);
         }
         let is_scene_mutation = mutation.is_some_and(Mutation::affects_scene);
-        if (is_scene_mutation || mutation.is_none())
+        if (is_scene_mutation || runs_all)
             && let Some(violation) = scenes::run(seed, mutation, &mut world.event_counts)
         {
             world.record_violation(violation);
@@ -148,6 +150,12 @@ pub fn run_many(seeds: Range<u64>, on_progress: SeedProgressFn<'_>) -> SeedsSumm
 #[must_use]
 pub fn run_tenants_many(seeds: Range<u64>, on_progress: SeedProgressFn<'_>) -> SeedsSummary {
     run_each(seeds, |seed| run(FIRST_TENANT_SEED.saturating_add(seed), None), on_progress)
+}
+
+/// Like [`run_many`], with the seeds counted from [`FIRST_TWO_SITE_SEED`].
+#[must_use]
+pub fn run_two_sites_many(seeds: Range<u64>, on_progress: SeedProgressFn<'_>) -> SeedsSummary {
+    run_each(seeds, |seed| run(FIRST_TWO_SITE_SEED.saturating_add(seed), None), on_progress)
 }
 
 /// Runs only the simulation of billed usage, on all cores.

@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use leasehold_core::entitlement::Date;
+use leasehold_core::grantor::AutonomyRecord;
 use leasehold_core::grantor::GrantorConfig;
 use leasehold_core::id::{
     AllocationId, CheckoutId, Epoch, FeatureId, NodeId, PoolId, ProcessId, SiteName,
@@ -34,6 +35,7 @@ use crate::renewal_failures::LostCall;
 use crate::rng::SeededRng;
 use crate::sdk::{SdkEvent, SdkProgram};
 use crate::tenants::TenantOracle;
+use crate::two_sites::TwoSiteOracle;
 use crate::waiters::FairnessTracker;
 
 #[derive(Debug)]
@@ -102,6 +104,7 @@ pub(crate) struct SimWorld {
     /// When an engine last got a grant that it neither uses nor gives back.
     pub(crate) grant_abandoned_at: TrueTime,
     pub(crate) tenants: TenantOracle,
+    pub(crate) two_sites: TwoSiteOracle,
     pub(crate) fairness: FairnessTracker,
     /// The number of an outage for which the backup set is not active yet, and since when there has
     /// been a working leader during it.
@@ -120,6 +123,7 @@ pub(crate) struct SimMachine {
     pub(crate) clock: LocalClock,
     pub(crate) process: Option<ProcessIndex>,
     pub(crate) disk: SimDisk,
+    pub(crate) record: Option<AutonomyRecord>,
     /// The processes that the next one on this machine will report as ended.
     pub(crate) predecessors: Vec<ProcessId>,
     /// Another machine has taken over its node id.
@@ -195,6 +199,7 @@ impl SimWorld {
             was_switching_at_request: false,
             grant_abandoned_at: 0,
             tenants: TenantOracle::new(seed),
+            two_sites: TwoSiteOracle::default(),
             fairness: FairnessTracker::default(),
             backup_pending: None,
             accounting_started_at: None,
@@ -220,6 +225,7 @@ impl SimWorld {
         self.start_sdk();
         let mut bootstrap =
             self.entitlements.bootstrap_commands(&self.plan, &self.machines, &mut self.rng);
+        self.plan_two_sites(&mut bootstrap);
         self.plan_tenant_faults(&mut bootstrap);
         self.append(bootstrap, None);
         self.commit_next();
@@ -247,6 +253,7 @@ impl SimWorld {
             clock,
             process: None,
             disk: SimDisk::default(),
+            record: None,
             predecessors: Vec::new(),
             is_retired: false,
             is_removed: false,
@@ -325,6 +332,7 @@ impl SimWorld {
         host.predecessors = ended_processes;
         host.predecessors.push(id);
         self.processes.push(new_process);
+        self.load_record(process, machine);
         self.trace(|| format!("process {process} starts on machine {machine}"));
         self.queue.push(self.now, SimEvent::RefreshView { process });
     }
@@ -381,6 +389,7 @@ impl SimWorld {
             | SimEvent::Apply { process, .. }
             | SimEvent::RefreshView { process }
             | SimEvent::Stop { process, .. }
+            | SimEvent::RecordSaved { process, .. }
             | SimEvent::Proposed { process, .. } => Some(*process),
             SimEvent::AtEngine { .. }
             | SimEvent::EngineTimeout { .. }
@@ -445,6 +454,7 @@ impl SimWorld {
                 self.stop(process, downtime);
                 self.update_health();
             }
+            SimEvent::RecordSaved { process, record } => self.on_record_saved(process, &record),
             SimEvent::Restart { machine } => self.on_restart(machine),
             SimEvent::Retire { machine } => self.crash(machine),
             SimEvent::FinalCheck(step) => self.on_final_check(step),

@@ -29,6 +29,7 @@ mod allocation;
 mod due_commands;
 mod listening;
 pub mod message;
+mod opening;
 mod preallocation;
 mod recent_requests;
 mod tenants;
@@ -41,22 +42,22 @@ use std::collections::{BTreeMap, VecDeque};
 use allocation::{RecentRecalls, drawn_units_by_request};
 pub use due_commands::RAISE_LEVEL_AFTER_MS;
 use due_commands::{
-    CompletedRollout, change_day_if_due, confirm_end_of_dropped_lease, confirm_lease_end_if_due,
-    freeze_expired_leases, raise_level_if_due, reopen_if_due, unfreeze_if_due,
+    CompletedRollout, change_day_if_due, confirm_lease_end_if_due, freeze_expired_leases,
+    raise_level_if_due, reopen_if_due, unfreeze_if_due,
 };
-use message::{AllocatorEffect, HeartbeatRequest, OpenLeaseRequest};
+use message::{AllocatorEffect, HeartbeatRequest};
 use recent_requests::RecentAllocationRequests;
 use time_of_day::ClusterWallClock;
 pub use time_of_day::ElapsedTimeTracker;
 
 use crate::grantor::message::{
     AllocationRequest, FIRST_INQUIRY_NUMBER, GrantorReport, HeartbeatAck, LedgerOperation,
-    OpenLeaseOutcome, OpenLeaseResponse, OperationResponse, PeerResponse, ResponseTicket,
+    OperationResponse, PeerResponse, ResponseTicket,
 };
 use crate::id::{Epoch, NodeId, PoolId};
 use crate::ledger::HolderStep;
 use crate::ledger::Replica;
-use crate::ledger::command::{Command, CommandOutcome, CommandRefusal, Heartbeat};
+use crate::ledger::command::{Command, CommandOutcome, Heartbeat};
 use crate::limits::ACTIONS_PER_OPERATION_MAX;
 use crate::time::{Moment, Now};
 
@@ -219,61 +220,6 @@ impl Allocator {
     pub fn next_wake(&self) -> Moment {
         self.flush_heartbeats_at
             .map_or(self.next_tick_at, |flush_at| flush_at.min(self.next_tick_at))
-    }
-
-    /// Handles a node's request for a lease.
-    pub fn handle_open(
-        &mut self,
-        now: Now,
-        replica: &Replica,
-        request: OpenLeaseRequest,
-        ticket: ResponseTicket,
-    ) {
-        if replica.ledger.closure().is_some() {
-            // The ledger would refuse the command, so the node's retries need not grow the log.
-            let refused = CommandOutcome::Refused(CommandRefusal::Closed);
-            return self
-                .respond(ticket, open_lease_response(replica, request.node, Some(&refused)));
-        }
-        if replica.ledger.is_clone_of_holder(request.node, request.process) {
-            let response = OpenLeaseResponse {
-                outcome: OpenLeaseOutcome::Clone,
-                view: replica.ledger.view(request.node),
-            };
-            return self.respond(ticket, PeerResponse::OpenLease(response));
-        }
-        let confirm_lease_end = confirm_end_of_dropped_lease(replica, &request);
-        let OpenLeaseRequest { node, process, after, ended_processes, has_surrendered } = request;
-        let is_fenced = replica.ledger.node(node).is_some_and(|member| member.fence.is_some());
-        let surrender = (has_surrendered && is_fenced && replica.ledger.holds_unlimited(node))
-            .then(|| Command::Holder {
-                node,
-                step: HolderStep::Surrender { epoch: after, used: Vec::new() },
-            });
-        // Another process with the same node id may still hold a lease.
-        let blocking_lease = replica
-            .ledger
-            .lease(node)
-            .filter(|lease| !lease.can_be_replaced_by(process, &ended_processes));
-        // If that process has been silent for long, the requester may take over. `takeover_seq` is
-        // the number of the holder's last heartbeat: see `Command::OpenLease`.
-        let takeover_seq = blocking_lease
-            .and_then(|lease| last_heartbeat_if_silent(now, replica, node, lease.epoch));
-        let is_conflict_recorded =
-            blocking_lease.is_some_and(|lease| lease.competing_process.is_some());
-        if takeover_seq.is_none() && is_conflict_recorded {
-            // The ledger already knows that a second process competes for the lease. Respond
-            // without a command, so that the retries of that process don't grow the log.
-            let outcome = OpenLeaseOutcome::HeldByOtherProcess;
-            let view = replica.ledger.view(node);
-            self.respond(ticket, PeerResponse::OpenLease(OpenLeaseResponse { outcome, view }));
-            return;
-        }
-        let dead_processes = ended_processes;
-        let open = Command::OpenLease { node, process, after, dead_processes, takeover_seq };
-        let token =
-            self.propose([open].into_iter().chain(confirm_lease_end).chain(surrender).collect());
-        self.pending_proposals.insert(token, AllocatorProposal::OpenLease { node, ticket });
     }
 
     /// Handles a node's heartbeat. It is acknowledged only once it is committed.
@@ -441,7 +387,7 @@ impl Allocator {
                 self.has_reported_time |= outcome.is_some();
             }
             AllocatorProposal::OpenLease { node, ticket } => {
-                self.respond(ticket, open_lease_response(replica, node, outcome));
+                self.respond(ticket, opening::open_lease_response(replica, node, outcome));
             }
             AllocatorProposal::Heartbeats(batch) => {
                 self.respond_to_heartbeats(replica, &batch, outcome);
@@ -575,33 +521,4 @@ impl Allocator {
     fn respond(&mut self, ticket: ResponseTicket, response: PeerResponse) {
         self.effects.push_back(AllocatorEffect::Respond { ticket, response });
     }
-}
-
-fn open_lease_response(
-    replica: &Replica,
-    node: NodeId,
-    outcome: Option<&CommandOutcome>,
-) -> PeerResponse {
-    let view = replica.ledger.view(node);
-    let open_outcome = match outcome {
-        Some(CommandOutcome::Opened { epoch }) => OpenLeaseOutcome::Opened(*epoch),
-        Some(CommandOutcome::LeaseHeld { .. }) => OpenLeaseOutcome::HeldByOtherProcess,
-        Some(_) => OpenLeaseOutcome::Outdated,
-        None => return PeerResponse::NoResponse,
-    };
-    PeerResponse::OpenLease(OpenLeaseResponse { outcome: open_outcome, view })
-}
-
-/// The number of a lease's newest heartbeat, if its holder has been silent for longer than an
-/// election takes. In that case, a second process of the same node is probably the holder's
-/// successor.
-fn last_heartbeat_if_silent(
-    now: Now,
-    replica: &Replica,
-    node: NodeId,
-    epoch: Epoch,
-) -> Option<u64> {
-    let timeout_ms = replica.ledger.wait_timings()?.silence_timeout_ms();
-    let (seq, applied_at) = replica.applied_times.last_heartbeat(node, epoch)?;
-    (applied_at + timeout_ms <= now.steady).then_some(seq)
 }

@@ -77,7 +77,7 @@ pub use sites::failover::{ActivationCause, ActivationEpisode, BackupSetState};
 pub use sites::overrides::OverrideTarget;
 use sites::placement::Placements;
 pub use sites::placement::{AwayPolicy, FailoverMode, HomeSetting, Placement, PlacementError};
-pub use sites::resident::{AutonomyReport, LocalActivation, UnlimitedSet};
+pub use sites::resident::{AutonomyReport, EpisodeAge, LocalActivation, UnlimitedSet};
 pub use sites::sets::{
     ContractPhase, ExpiryKind, InstalledEntitlement, NotServedReason, SetRecord, SetState, SetTable,
 };

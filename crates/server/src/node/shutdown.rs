@@ -105,25 +105,27 @@ impl Node {
 /// 3. Transfer Raft leadership, so that no node has to wait for an election.
 async fn prepare_to_stop(Member { grantor, membership, context, .. }: &Member) {
     membership.mark_stopping();
-    announce_stop(context).await;
+    // Without a quorum, the home of a resident backup set activates it by itself.
+    let _ = tokio::time::timeout(LEASE_CLOSE_TIMEOUT, announce_stop(context)).await;
     give_up_lease(context, grantor.retire().await.unwrap_or_default()).await;
     context.journal.flush().await;
     membership.transfer_leadership().await;
 }
 
-/// Activates the backup sets that serve in place of the units which this node keeps, while it still grants.
+/// If this is the last node of its site, backup sets become active while it still grants. Of two nodes that stop
+/// together, the later one in the log sees that it is the last.
 async fn announce_stop(context: &NodeContext) {
-    let node = context.node;
-    let epoch = context.consensus.read(|replica| {
-        replica
-            .ledger
-            .connected_epoch(node)
-            .filter(|_| replica.ledger.would_withhold_when_stopped(node))
+    let NodeContext { node, consensus, .. } = context;
+    let epoch = consensus.read(|replica| {
+        replica.ledger.connected_epoch(*node).filter(|_| replica.ledger.holds_unlimited(*node))
     });
-    if let Some(epoch) = epoch {
-        let command = Command::Holder { node, step: HolderStep::AnnounceStop { epoch } };
-        // Without a quorum, the home of such a set activates it by itself.
-        let _ = tokio::time::timeout(LEASE_CLOSE_TIMEOUT, context.propose(vec![command])).await;
+    let Some(epoch) = epoch else { return };
+    let command = Command::Holder { node: *node, step: HolderStep::AnnounceStop { epoch } };
+    let mut applied = consensus.subscribe_applied();
+    if context.propose(vec![command]).await.is_ok() {
+        while !consensus.read(|replica| replica.ledger.has_announced_stop(*node))
+            && applied.changed().await.is_ok()
+        {}
     }
 }
 

@@ -14,14 +14,15 @@ use leasehold_results::LayerResults;
 use leasehold_sim::crowd::{self, CrowdSize};
 use leasehold_sim::{
     MAX_SEEDS, Mutation, SeedReport, SeedsSummary, digest, find_detecting_seed, missing_kinds,
-    results, run_many, run_metering_many, run_tenants_many, run_traced, service, unknown_kinds,
-    vendor, witness,
+    results, run_many, run_metering_many, run_tenants_many, run_traced, run_two_sites_many,
+    service, unknown_kinds, vendor, witness,
 };
 
 const USAGE: &str = "usage:
   leasehold-sim --seeds FIRST..END [--results FILE]
   leasehold-sim --tenants FIRST..END [--results FILE]
-  leasehold-sim --seed NUMBER [--trace] [--without RULE]
+  leasehold-sim --two-sites FIRST..END [--results FILE]
+       leasehold-sim --seed NUMBER [--trace] [--without RULE]
   leasehold-sim --mutations [--results FILE]
   leasehold-sim --metering FIRST..END [--results FILE]
   leasehold-sim --vendor FIRST..END [--results FILE]
@@ -152,7 +153,14 @@ struct SimLayer {
     requires_all_kinds: bool,
 }
 
-static LAYERS: [SimLayer; 6] = [
+static LAYERS: [SimLayer; 7] = [
+    SimLayer {
+        option: "--two-sites",
+        name: "two-sites",
+        run: run_two_sites_many,
+        results: results::simulation,
+        requires_all_kinds: false,
+    },
     SimLayer {
         option: "--service",
         name: "service",

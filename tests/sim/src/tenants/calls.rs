@@ -181,7 +181,7 @@ impl SimWorld {
         *self.tenants.granted_lines.entry(tenant).or_default() += call.lines.len() as u64;
         self.tenants.calls.insert(receipt.checkout, call);
         self.check_reserved_lines(process, receipt);
-        self.check_caps(process, tenant, &request.lines);
+        self.check_caps(process, receipt, &request.lines);
     }
 
     fn is_ready(&self, process: ProcessIndex) -> bool {

@@ -9,17 +9,20 @@
 //! * The call runs under a failed lease of a site whose backup set is active, and that set has a
 //!   feature of the cap.
 //!
-//! Both end for a granting node when it receives a later state of the ledger.
+//! Both end for a granting node when it receives a later state of the ledger. A call that needs no permits is judged
+//! only against the others of its node.
 
 use std::collections::BTreeMap;
 
 use leasehold_core::grantor::message::FeatureUnits;
-use leasehold_core::id::{AllocationId, CheckoutId, Epoch, PoolId, TenantId};
+use leasehold_core::id::{AllocationId, CheckoutId, Epoch, PoolId};
+use leasehold_core::ledger::SetRecord;
 use leasehold_core::receipt::Receipt;
 use leasehold_core::tenants::Cap;
 
 use super::calls::CallFacts;
 use crate::event::ProcessIndex;
+use crate::process::SimProcess;
 use crate::world::SimWorld;
 
 #[derive(Debug, Default)]
@@ -129,7 +132,9 @@ impl SimWorld {
             // If that lease has ended first, the call's next node reports it.
             let is_reported = |unreported_in: &mut Epoch| {
                 *unreported_in == epoch
-                    || (call.epoch == epoch && self.ended_epochs.contains(unreported_in))
+                    || (call.epoch == epoch
+                        && (self.plan.has_unlimited_sets
+                            || self.ended_epochs.contains(unreported_in)))
             };
             if call.exceptions.unreported_in.take_if(is_reported).is_some() {
                 call.exceptions.unreported_until = state.grantor.synced_version().checked_sub(1);
@@ -141,9 +146,13 @@ impl SimWorld {
     pub(super) fn check_caps(
         &mut self,
         process: ProcessIndex,
-        tenant: TenantId,
+        receipt: &Receipt,
         lines: &[FeatureUnits],
     ) {
+        let tenant = receipt.tag.tenant;
+        if self.may_need_no_permits(process, receipt) {
+            return self.check_local_caps(process, receipt, lines);
+        }
         let caps = self.tenants.promises.caps.values();
         let caps = caps.filter(|cap| cap.tenant == tenant && units_under(cap, lines) > 0);
         for verdict in caps.map(|cap| self.judge_cap(process, cap)).collect::<Vec<_>>() {
@@ -151,6 +160,52 @@ impl SimWorld {
                 Ok(kind) => self.event_counts.count(kind),
                 Err(violation) => self.record_violation(violation),
             }
+        }
+    }
+
+    /// Whether the tenant's caps are soft, or the call has only resident backup units of a node that is not ready.
+    fn may_need_no_permits(&self, process: ProcessIndex, receipt: &Receipt) -> bool {
+        let SimProcess { catalog, machine, .. } = &self.processes[process];
+        let mut sets =
+            receipt.lines.iter().map(|line| catalog.sets.get(&catalog.pools.get(&line.pool)?.set));
+        catalog.policy.rules(receipt.tag.tenant).is_some_and(|rules| rules.has_soft_caps)
+            || (sets.all(|set| set.is_some_and(SetRecord::is_resident_backup))
+                && self.ready_since(*machine).is_err())
+    }
+
+    /// Without permits, the calls that a process has granted, and that have stayed there, still fit into the cap.
+    fn check_local_caps(
+        &mut self,
+        process: ProcessIndex,
+        receipt: &Receipt,
+        lines: &[FeatureUnits],
+    ) {
+        let Some(call) = self.tenants.calls.get_mut(&receipt.checkout) else { return };
+        call.exceptions.unreported_in = Some(receipt.epoch);
+        let calls = self.tenants.granted_without_permits.entry(process).or_default();
+        calls.insert(receipt.checkout);
+        let calls = &self.tenants.granted_without_permits[&process];
+        let local = self.valid_receipts().into_iter().filter(|other| {
+            calls.contains(&other.checkout)
+                && other.epoch == receipt.epoch
+                && other.tag.tenant == receipt.tag.tenant
+                && !self.moved_at.contains_key(&other.checkout)
+        });
+        let all_lines: Vec<FeatureUnits> = local
+            .flat_map(|other| &self.tenants.calls[&other.checkout].lines)
+            .chain(lines)
+            .cloned()
+            .collect();
+        let mut caps = self.tenants.promises.caps.values();
+        let exceeded = caps.find(|cap| {
+            cap.tenant == receipt.tag.tenant
+                && units_under(cap, lines) > 0
+                && units_under(cap, &all_lines) > cap.units.get()
+        });
+        if let Some(cap) = exceeded {
+            self.record_violation(format!(
+                "process {process} alone took a tenant above its cap: {cap:?}"
+            ));
         }
     }
 

@@ -45,17 +45,19 @@ pub(crate) struct TenantOracle {
     /// How many features all granted checkouts of each tenant had together.
     granted_lines: BTreeMap<TenantId, u64>,
     promises: CapPromises,
+    granted_without_permits: BTreeMap<crate::event::ProcessIndex, BTreeSet<CheckoutId>>,
 }
 
 impl TenantOracle {
     pub(crate) fn new(seed: u64) -> Self {
         Self {
-            is_enabled: seed >= FIRST_TENANT_SEED,
+            is_enabled: seed >= FIRST_TENANT_SEED && crate::two_sites::has_tenants(seed),
             rng: SeededRng::new(seed ^ SEED_SALT),
             removed_permits: BTreeSet::new(),
             calls: BTreeMap::new(),
             granted_lines: BTreeMap::new(),
             promises: CapPromises::default(),
+            granted_without_permits: BTreeMap::new(),
         }
     }
 }

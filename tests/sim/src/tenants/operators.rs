@@ -66,7 +66,8 @@ impl SimWorld {
         }
         if rng.chance_per_mille(700) {
             bootstrap.push(self.next_policy());
-        } else if rng.chance_per_mille(500)
+        } else if !self.plan.has_unlimited_sets
+            && rng.chance_per_mille(500)
             && let Some(Command::Bootstrap(config)) = bootstrap.first_mut()
         {
             config.level = Level(TENANTS_LEVEL.0 - 1);
@@ -115,7 +116,8 @@ impl SimWorld {
         let rng = &mut self.tenants.rng;
         for name in TENANTS {
             if !policy.tenants.contains_key(name) || rng.chance_per_mille(500) {
-                let rules = random_rules(name, self.plan.timings.lease_ms, rng);
+                let mut rules = random_rules(name, self.plan.timings.lease_ms, rng);
+                rules.has_soft_caps = self.plan.has_unlimited_sets && name == "acme";
                 policy.tenants.insert(parse(name), rules);
             }
         }

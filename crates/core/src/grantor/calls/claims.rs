@@ -123,6 +123,7 @@ impl Grantor {
             self.units_being_merged().iter().map(|line| line.allocation).collect();
         let running = self.checkouts.iter().filter(|checkout| {
             checkout.state != CheckoutState::Ended
+                && !self.inheritance.is_unproven(checkout.id)
                 && !checkout.lines.iter().any(|line| merging.contains(&line.allocation))
         });
         let lines = running.flat_map(|checkout| {

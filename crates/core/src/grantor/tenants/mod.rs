@@ -201,7 +201,8 @@ impl Grantor {
         let parts = self.catalog.reserved_parts().keys();
         let free_reserved = parts.map(|part| (*part, self.balances.free(*part)));
         let free_permits = self.permits.unbalanced().map(|pool| (pool, self.free_permits(pool)));
-        let is_counted = self.permits.unbalanced().all(|pool| self.missing_permits(pool) == 0);
+        let is_counted = !self.is_waiting_for_claims()
+            && self.permits.unbalanced().all(|pool| self.missing_permits(pool) == 0);
         PolicyReport {
             confirmed_revision: if is_counted { self.catalog.policy().revision() } else { 0 },
             free: free_reserved.chain(free_permits).filter(|(_, free)| *free > 0).collect(),

@@ -216,8 +216,9 @@ impl PoolDirectory {
         let reasons = reasons.collect::<Option<Vec<(&SetRecord, SetUnavailableReason)>>>()?;
         let entitled = candidates.iter().map(|candidate| candidate.entitled_units.get()).sum();
         let denial = SetUnavailableReason::most_helpful(reasons.into_iter()).to_denial(entitled);
-        let is_referred = denial.reason == DenialKind::NotEntitled && self.is_referred(feature);
-        let denial = if is_referred { DenialKind::NotReady.into() } else { denial };
+        if denial.reason == DenialKind::NotEntitled && self.is_referred(feature) {
+            return Some(DenialKind::NotReady.into());
+        }
         Some(Denial { feature: Some(feature.clone()), ..denial })
     }
 

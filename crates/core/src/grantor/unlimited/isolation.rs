@@ -190,7 +190,10 @@ impl Grantor {
     }
 
     pub(crate) fn autonomy_report(&self) -> AutonomyReport {
-        let isolation = self.autonomy.isolation.as_ref();
+        // While a successor could find an activation, its episode must not end.
+        let on_disk =
+            || self.record.on_disk().filter_map(|record| record.isolation.as_ref()).last();
+        let isolation = self.autonomy.isolation.as_ref().or_else(on_disk);
         AutonomyReport {
             is_waiting: self.is_waiting_for_claims(),
             backup_use: self.backup_use(),
@@ -258,7 +261,11 @@ impl Grantor {
                 state.next_review_at =
                     state.next_review_at.min(Some(now + (due_ms - isolation.silent_ms)));
             } else if !isolation.activations.contains_key(set) {
-                isolation.activations.insert(set.clone(), LocalActivation::default());
+                let continues = state.view.episodes.get(set).copied();
+                isolation.activations.insert(
+                    set.clone(),
+                    LocalActivation { continues, ..LocalActivation::default() },
+                );
                 state.adoption = Adoption::Unreported;
             }
         }

@@ -68,7 +68,7 @@ pub(super) enum RecordSource {
 
 impl RecordWriter {
     /// The records that a successor may find.
-    fn on_disk(&self) -> impl Iterator<Item = &AutonomyRecord> {
+    pub(super) fn on_disk(&self) -> impl Iterator<Item = &AutonomyRecord> {
         std::iter::once(&self.saved).chain(self.writing.as_ref().map(|(record, _)| record))
     }
 
@@ -106,10 +106,10 @@ impl Grantor {
         self.record.writing.is_none()
     }
 
-    /// Whether the ledger counts unlimited units as this node's, and neither it nor a successor would grant any.
+    /// Whether neither this process nor a successor would grant any unit without a new lease.
     #[must_use]
     pub fn has_surrendered(&self) -> bool {
-        self.autonomy.view.holds_units && !self.record.has_units() && !self.balances.has_unlimited()
+        !self.record.has_units() && !self.balances.has_unlimited()
     }
 
     /// Whether a successor would not wait long enough for a checkout that is granted now, or would reuse its id.
@@ -190,7 +190,7 @@ impl Grantor {
                         .flat_map(given_away)
                         .any(|line| self.record.lists(line.allocation))
             }
-            // A heartbeat confirms a shorter autonomy, new timings, and the end of an activation.
+            // A heartbeat confirms a shorter autonomy, and new timings.
             PeerRequest::Heartbeat { .. } => {
                 let is_shortened = |held: &AllocationView| {
                     self.balances
@@ -198,10 +198,10 @@ impl Grantor {
                         .is_some_and(|ms| ms != UNLIMITED_AUTONOMY_MS)
                 };
                 self.is_record_behind()
-                    || self.record.on_disk().any(|record| {
-                        record.allocations.iter().any(is_shortened)
-                            || (record.isolation.is_some() && self.autonomy.isolation.is_none())
-                    })
+                    || self
+                        .record
+                        .on_disk()
+                        .any(|record| record.allocations.iter().any(is_shortened))
             }
             PeerRequest::OpenLease { .. }
             | PeerRequest::HandOver { .. }

@@ -76,7 +76,7 @@ impl Ledger {
             return Err(CommandRefusal::TooManyDeadProcesses { max: PREDECESSORS_MAX });
         }
         self.require_open()?;
-        if self.is_clone_of_holder(node, process)
+        if self.clone_of_holder(node) == Some(process)
             && let Some(lease) = self.lease(node)
         {
             return Ok(CommandOutcome::LeaseHeld { by: lease.process });
@@ -201,9 +201,15 @@ impl Ledger {
 
     /// Renews one lease. Returns whether the lease is live.
     fn renew_lease(&mut self, heartbeat: Heartbeat) -> bool {
+        let counts_applied_only = self.holds_unlimited(heartbeat.node);
         let Ok(lease) = self.live_lease_mut(heartbeat.node, heartbeat.epoch) else {
             return false;
         };
+        if counts_applied_only && let Some(competitor) = &mut lease.competing_process {
+            // Otherwise one late heartbeat after some lost ones would make a true successor look like a clone.
+            let lost = heartbeat.seq.saturating_sub(lease.seq).saturating_sub(1);
+            competitor.seq = competitor.seq.saturating_add(lost);
+        }
         lease.seq = lease.seq.max(heartbeat.seq);
         let was_isolated = std::mem::take(&mut lease.is_isolated);
         if let Some(competitor) = &mut lease.competing_process

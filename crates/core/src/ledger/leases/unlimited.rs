@@ -15,11 +15,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use leasehold_types::entitlement::SetKind;
 use serde::{Deserialize, Serialize};
 
-use crate::id::{AllocationId, CheckoutId, Epoch, NodeId, PoolId, ProcessId, SiteName};
+use crate::id::{AllocationId, CheckoutId, Epoch, NodeId, PoolId, ProcessId, SetName, SiteName};
 use crate::ledger::cloud::ContactCount;
 use crate::ledger::command::{AllocationLine, CommandRefusal, MemberChange};
 use crate::ledger::event::EventKind;
-use crate::ledger::{Allocation, AllocationState, AutonomyReport, FrozenLease, Ledger, Level};
+use crate::ledger::{
+    Allocation, AllocationState, AutonomyReport, EpisodeAge, FrozenLease, Ledger, Level,
+};
 
 /// The format level from which an autonomy may be unlimited.
 pub const UNLIMITED_LEVEL: Level = Level(4);
@@ -32,7 +34,7 @@ pub const UNLIMITED_AUTONOMY_MS: u64 = u64::MAX;
 pub enum HolderStep {
     /// Follows heartbeat `seq` in its log entry.
     Report { epoch: Epoch, seq: u64, report: AutonomyReport },
-    /// The node is about to stop, and will keep its units. This activates the backup sets that cover it.
+    /// The node is about to stop. If it is the last of its site, this activates the backup sets that cover it.
     AnnounceStop { epoch: Epoch },
     /// The node has erased the units from its disk. If its lease is live, this closes it as `CloseLease` does.
     Surrender { epoch: Epoch, used: Vec<AllocationLine> },
@@ -45,7 +47,7 @@ pub enum HolderStep {
 pub(crate) struct HolderRecord {
     /// After a restart, the node keeps units for its predecessor's calls.
     pub is_waiting: bool,
-    /// The node keeps its units through a planned stop.
+    /// From the announcement of a planned stop until the next lease.
     pub is_stopping: bool,
     /// See [`crate::ledger::AutonomyReport::backup_use`].
     pub backup_use: BTreeMap<PoolId, u64>,
@@ -76,11 +78,13 @@ pub struct HolderStatus {
 pub struct AutonomyView {
     /// Whether the ledger counts any unlimited units as this node's, even without a lease.
     pub holds_units: bool,
-    /// Another node of the site is connected, and could take the units.
+    /// Another node of the site is connected and not stopping, so it could take the units.
     pub has_site_peer: bool,
     /// The cluster's time of day.
     pub unix_ms: i64,
     pub contact: ContactCount,
+    /// The backup sets that are not on standby.
+    pub episodes: BTreeMap<SetName, EpisodeAge>,
     /// Only in a complete view: the checkouts that have left the node's live allocations.
     pub handed_over: BTreeSet<CheckoutId>,
 }
@@ -144,26 +148,26 @@ impl Ledger {
         self.allocations.unlimited_holders().any(|node| !self.is_live_and_connected(node))
     }
 
-    /// Whether a planned stop of the node would take production units out of service.
+    /// Whether the ledger has applied the node's [`HolderStep::AnnounceStop`].
     #[must_use]
-    pub fn would_withhold_when_stopped(&self, node: NodeId) -> bool {
-        self.holds_unlimited_production(node) && !self.has_site_peer(node)
+    pub fn has_announced_stop(&self, node: NodeId) -> bool {
+        self.holders.get(&node).is_some_and(|holder| holder.is_stopping)
     }
 
     /// The sites at which a restart keeps production units from new callers.
     pub(crate) fn restarting_sites(&self) -> impl Iterator<Item = &SiteName> {
         let restarting = self.holders.iter().filter(|(node, holder)| {
-            (holder.is_waiting || holder.is_stopping) && self.holds_unlimited_production(**node)
+            let will_surrender = self.is_live_and_connected(**node) && self.has_site_peer(**node);
+            (holder.is_waiting || (holder.is_stopping && !will_surrender))
+                && self.holds_unlimited_production(**node)
         });
         restarting.filter_map(|(node, _)| self.site_of(*node))
     }
 
-    /// Whether `process` has run beside the holder of unlimited units. It is then a clone, so the holder's
-    /// silence does not make it a successor.
-    pub(crate) fn is_clone_of_holder(&self, node: NodeId, process: ProcessId) -> bool {
-        let competitor = self.lease(node).and_then(|lease| lease.competing_process);
-        competitor.is_some_and(|competitor| competitor.is_reported && competitor.process == process)
-            && self.holds_unlimited(node)
+    /// The process that has run beside the holder of unlimited units. The holder's silence does not make it a successor.
+    pub(crate) fn clone_of_holder(&self, node: NodeId) -> Option<ProcessId> {
+        let competitor = self.lease(node)?.competing_process?;
+        (competitor.is_reported && self.holds_unlimited(node)).then_some(competitor.process)
     }
 
     pub(crate) fn autonomy_view(
@@ -184,6 +188,7 @@ impl Ledger {
             has_site_peer: self.has_site_peer(node),
             unix_ms: self.wall_ms(),
             contact: self.contact_count(),
+            episodes: self.episode_ages(),
             handed_over,
         }))
     }
@@ -224,6 +229,7 @@ impl Ledger {
             self.holders.entry(node).or_default().is_waiting = true;
             self.update_autonomies();
             self.repeat_confirmations();
+            self.prune_rollout();
         }
         inherited_units
     }
@@ -323,7 +329,10 @@ impl Ledger {
     }
 
     fn has_site_peer(&self, node: NodeId) -> bool {
-        self.connected_leases()
-            .any(|(other, _)| other != node && self.site_of(other) == self.site_of(node))
+        self.connected_leases().any(|(other, _)| {
+            other != node
+                && !self.has_announced_stop(other)
+                && self.site_of(other) == self.site_of(node)
+        })
     }
 }

@@ -31,6 +31,14 @@ pub struct AutonomyReport {
 pub struct LocalActivation {
     pub active_ms: u64,
     pub peaks: BTreeMap<PoolId, u64>,
+    /// The episode that was in progress when the isolation began.
+    pub continues: Option<EpisodeAge>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EpisodeAge {
+    pub number: u64,
+    pub active_ms: u64,
 }
 
 /// What an isolated node needs to decide about a set with an unlimited autonomy.
@@ -50,6 +58,22 @@ impl Ledger {
                     && !self.is_manual(&set.name, |placement| placement.activation);
                 let activate_after_ms = is_automatic.then(|| self.activation_delay_ms(&set.name));
                 (set.name.clone(), UnlimitedSet { starts: set.starts, activate_after_ms })
+            })
+            .collect()
+    }
+
+    pub(crate) fn episode_ages(&self) -> BTreeMap<SetName, EpisodeAge> {
+        let episodes =
+            self.sets.iter().filter_map(|(name, _)| self.backup_state(name)?.episode.as_ref());
+        episodes
+            .map(|episode| {
+                (
+                    episode.set.clone(),
+                    EpisodeAge {
+                        number: episode.number,
+                        active_ms: episode.active_ms(self.clock_ms),
+                    },
+                )
             })
             .collect()
     }
@@ -84,14 +108,14 @@ impl Ledger {
         let holder = self.holders.entry(node).or_default();
         holder.is_waiting = report.is_waiting;
         holder.backup_use.clone_from(&report.backup_use);
+        for (set, activation) in &report.activations {
+            self.adopt_activation(node, set, activation);
+        }
         for pool in report.backup_use.keys() {
             let in_use =
                 self.holders.iter().filter(|(other, _)| self.is_live_and_connected(**other));
             let in_use = in_use.filter_map(|(_, holder)| holder.backup_use.get(pool).copied());
             self.raise_episode_peak(*pool, in_use.fold(0, u64::saturating_add));
-        }
-        for (set, activation) in &report.activations {
-            self.adopt_activation(node, set, activation);
         }
         if let Some(contact) = report.contact {
             self.adopt_contact_count(contact);
@@ -108,8 +132,10 @@ impl Ledger {
         if let Some(episode) = self.episode_mut(set) {
             episode.adopted_ms = Some(clock_ms);
             episode.is_drill = false;
-            episode.uncounted_ms +=
-                activation.active_ms.saturating_sub(episode.active_ms(clock_ms));
+            let before = activation.continues.filter(|age| age.number == episode.number);
+            let active_ms =
+                activation.active_ms.saturating_add(before.map_or(0, |age| age.active_ms));
+            episode.uncounted_ms += active_ms.saturating_sub(episode.active_ms(clock_ms));
         }
         // Isolated nodes can't tell whether their peaks came at the same time, so the sum is an upper bound.
         for (pool, peak) in &activation.peaks {

@@ -202,12 +202,13 @@ impl PoolBalances {
         self.pools.get(&pool).map_or(0, PoolBalance::free)
     }
 
-    /// The units in use in each of the node's own allocations.
+    /// The units that calls may use in each of the node's own allocations.
     pub(crate) fn own_units_in_use(&self) -> Vec<AllocationLine> {
-        let in_use = self.pools.values().filter(|balance| !balance.in_use.is_zero());
-        in_use
-            .map(|balance| AllocationLine { allocation: balance.allocation, units: balance.in_use })
-            .collect()
+        let lines = self.pools.values().map(|balance| AllocationLine {
+            allocation: balance.allocation,
+            units: Units::new(balance.in_use() + balance.unclaimed).unwrap_or(Units::MAX),
+        });
+        lines.filter(|line| !line.units.is_zero()).collect()
     }
 
     /// Marks `units` free units of the pool as in use. `None`: too few are free.
