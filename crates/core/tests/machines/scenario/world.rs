@@ -177,7 +177,7 @@ impl ScenarioWorld {
     pub(crate) fn stop(&mut self, names: &[&str]) {
         for name in names {
             let node = self.machine(name).id;
-            if self.ledger().would_withhold_when_stopped(node) {
+            if self.ledger().holds_unlimited(node) {
                 let step =
                     HolderStep::AnnounceStop { epoch: self.ledger().view(node).newest_epoch };
                 self.propose_from(name, vec![Command::Holder { node, step }]);
