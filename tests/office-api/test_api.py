@@ -214,3 +214,15 @@ def test_a_statement_is_the_same_as_on_the_command_line(node):
     assert csv.splitlines() == node.command("statement", "show", "2025-01", "--csv").splitlines()
     other = node.add_installation()["customer_id"]
     assert node.get("/statements/2025-01", customer_id=other)["rows"] == []
+
+
+def test_an_unlimited_autonomy_is_a_word_and_its_holders_are_listed(node, installation):
+    orders = f"{installation}/orders"
+    wrong = order(sets=[license_set(home="east", autonomy_s="forever")])
+    assert node.fail("POST", orders, wrong) == (400, "sets[0].autonomy_s")
+    node.post(orders, order(sets=[license_set(home="east", autonomy_s="unlimited")]))
+    for document in [node.get(installation), node.all(orders)[-1]]:
+        assert document["sets"][0]["autonomy_s"] == "unlimited"
+    node.sql(f"INSERT INTO holders VALUES ('{node.cluster}', '7', 900, 1)")
+    holders = node.get(f"/clusters/{node.cluster}")["holders"]
+    assert holders == [{"node": 7, "silent_seconds": 900, "gone": True}]

@@ -98,12 +98,14 @@ fn the_vendor_learns_of_a_week_of_isolation_and_of_each_holder_even_in_short_rep
     ledger.level = Level(4);
     let spare = with_home("east", backup_for("west", production_set("spare", &[("cpa", 9)])));
     let spare = LicenseSet { autonomy_s: Some(UNLIMITED_AUTONOMY_S), ..spare };
-    let envelope = entitlement(2, vec![spare.clone()]).sign(&vendor_key());
-    ledger.apply(&Command::InstallEntitlement { envelope, parser: 4 });
+    let entitlement = Some(entitlement(2, vec![spare.clone()]));
+    exchange(&mut ledger, &StubVendor { entitlement, ..StubVendor::new() }, NO_LIMIT);
+    assert!(ledger.has_unlimited_autonomy());
     let pool = *ledger.pools.keys().next_back().unwrap();
     for node in 1..=3 {
-        draw_allocation(&mut ledger, node, pool, 3);
-        ledger.apply(&heartbeat(node, newest_epoch(&ledger, node), 1));
+        let epoch = newest_epoch(&ledger, node);
+        ledger.apply(&Command::Allocate { node: NodeId(node), epoch, pool, units: unit_count(3) });
+        ledger.apply(&heartbeat(node, epoch, 1));
     }
     assert_eq!(ledger.next_report(ReportSeed::default()).holders, []);
 
