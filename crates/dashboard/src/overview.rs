@@ -118,7 +118,13 @@ impl ClusterOverview {
         pools.sort_by_key(|pool| &pool.feature);
         let pools_by_feature = pools.chunk_by(|left, right| left.feature == right.feature);
         let features = pools_by_feature.map(|pools| {
-            (pools[0].feature.clone(), FeatureAvailability::from_pools(pools, &status.sites))
+            let mut feature = FeatureAvailability::from_pools(pools, &status.sites);
+            if let Some(service) = &status.isolated_service {
+                // An isolated node can't get the units of other nodes.
+                let open = pools.iter().filter(|pool| service.sets.contains(&pool.set));
+                feature.free = feature.free.min(open.map(|pool| pool.free_at_nodes).sum());
+            }
+            (pools[0].feature.clone(), feature)
         });
         let features = features.collect();
         Self {

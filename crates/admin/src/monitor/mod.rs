@@ -314,7 +314,7 @@ impl Monitor {
             tracing::info!("this node is no longer isolated, and grants units as before");
         } else {
             tracing::warn!(
-                "this node has been isolated for longer than the autonomy lasts: it grants nothing"
+                "this isolated node grants nothing more: its autonomy is over, or it is stopping or fenced"
             );
         }
     }

@@ -166,5 +166,7 @@ fn episodes_table(context: &PageContext) -> Block {
         ]
     });
     let table = Table::new("periods", &["Set", "#Began", "#Lasted", "Drill", "Most units"], rows);
-    Block::Table(table.with_empty_text("No backup set was in use yet.").apply_query(&context.query))
+    Block::Table(
+        table.with_empty_text("No leader has recorded such a time.").apply_query(&context.query),
+    )
 }
