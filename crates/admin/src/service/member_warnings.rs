@@ -44,7 +44,7 @@ pub(crate) fn collect(ledger: &Ledger, raft: &ConsensusStatus) -> Vec<Warning> {
 pub(super) fn kept_units_notice(ledger: &Ledger, node: NodeId) -> Option<String> {
     ledger.holds_unlimited(node).then(|| {
         format!(
-            "this does not free the units that node {node} holds with an unlimited autonomy. {}",
+            "if node {node} is down or cut off, this does not free its units with an unlimited autonomy. {}",
             gone_advice(node)
         )
     })

@@ -142,6 +142,13 @@ pub(crate) fn placement_warnings(ledger: &Ledger, name: &SetName) -> Vec<String>
             "set {name} covers only its own home, so it fails with that site: give it a home at another site"
         ));
     }
+    let serve_at =
+        ledger.placement(name).and_then(|(_, placement)| placement.serves_sites.as_ref());
+    if set.is_resident_backup() && serve_at.is_some_and(|sites| *sites != set.serves_sites) {
+        warnings.push(format!(
+            "serve_at has no effect, because the units of set {name} never leave its home"
+        ));
+    }
     if set.is_unlimited() {
         warnings.push(format!(
             "if a node of the home site dies, its units of set {name} are unavailable until it returns, or \
