@@ -71,7 +71,10 @@ impl Grantor {
         if self.has_claims && lines.iter().any(is_in_doubt) {
             return true;
         }
-        if self.is_from_current_epoch(presented) {
+        // Calls on a predecessor's unlimited units overdraw their permits, and so take none from others.
+        let is_resumed =
+            self.is_from_own_lineage(presented) && self.catalog.are_unlimited(&presented.lines);
+        if is_resumed || self.is_from_current_epoch(presented) {
             return false;
         }
         let is_listed = |line: &ReceiptLine| {

@@ -91,6 +91,10 @@ impl Grantor {
         if self.moves.get(id).is_some_and(has_other_units) {
             return Err(DenialKind::NotReady);
         }
+        if !renewal.is_last && self.should_stay_at_home(now, &receipt, renewal.age_ms) {
+            // The SDK would repeat a planned move after `NotReady`.
+            return Err(DenialKind::Draining);
+        }
         // 0 means that the engine did not state the receipt's age.
         if renewal.age_ms == 0 {
             self.record_receipt_without_age(now, id);
@@ -121,6 +125,24 @@ impl Grantor {
             self.serve_queue(now);
         }
         Ok(())
+    }
+
+    /// Whether a backup site on standby sends a call back to the production site. Engines move calls to their own
+    /// site, and if that then dies with the quorum, the production site lacks those units for the whole outage.
+    /// A call whose renewal is overdue may move, because its engine may reach no other node.
+    fn should_stay_at_home(&self, now: Now, receipt: &Receipt, age_ms: u64) -> bool {
+        let directory = &self.catalog.directory;
+        let is_standing_by = |line: &ReceiptLine| {
+            self.catalog.spec(line.pool).is_some_and(|spec| {
+                directory.is_referred(&spec.feature)
+                    && directory.open_pools(&spec.feature, None).next().is_none()
+            })
+        };
+        receipt.node != self.config.node
+            && (1..self.catalog.timings().checkout_ttl_ms / 2).contains(&age_ms)
+            && self.lease.has_leader(now.steady, self.catalog.timings())
+            && self.catalog.are_unlimited(&receipt.lines)
+            && receipt.lines.iter().all(is_standing_by)
     }
 
     /// Creates a move for this checkout. Returns `false` if there already is one.

@@ -16,7 +16,7 @@ use crate::grantor::units::pool_directory::PoolDirectory;
 use crate::id::SetName;
 use crate::id::{ClusterId, FeatureId, PoolId, SiteName};
 use crate::ledger::{Catalog, PoolSpec};
-use crate::ledger::{ContractPhase, SetRecord};
+use crate::ledger::{ContractPhase, SetRecord, SetState};
 use crate::receipt::ReceiptKeyring;
 use crate::receipt::ReceiptLine;
 use crate::tenants::{ActivePolicy, EvictionFilter, ReservedPart};
@@ -73,6 +73,14 @@ impl CatalogCache {
 
     pub(crate) fn has_unlimited_sets(&self) -> bool {
         !self.catalog.unlimited_sets.is_empty()
+    }
+
+    /// Whether such a set is active or draining.
+    pub(crate) fn is_resident_backup_in_use(&self) -> bool {
+        let mut sets =
+            self.catalog.unlimited_sets.keys().filter_map(|name| self.catalog.sets.get(name));
+        !self.local_decisions.activated.is_empty()
+            || sets.any(|set| set.is_resident_backup() && set.state != SetState::Standby)
     }
 
     /// The pool's set and its delay, if an isolated node may activate it today.

@@ -2,6 +2,8 @@
 //! fill the cap, and overdraws their permits later. So N nodes together may grant N times the cap. This applies to:
 //!
 //! * a *soft* cap, while the leader or a holder of its permits is silent
+//! * a soft cap, while a resident backup set is in use. Calls change between the sites only by substitutes, so each
+//!   holds two permits until its old checkout expires.
 //! * any cap, for the units of a resident backup set, while the leader is silent
 
 use super::reserved_parts::{PoolReach, PoolScope};
@@ -27,7 +29,11 @@ impl Grantor {
     pub(super) fn room_under_soft_cap(&self, right: GrantingRight, pool: PoolId) -> Option<u64> {
         let has_silent_holder = || matches!(self.operations.last_result(&[pool]), Some(AllocationResult::Exhausted(shortage) | AllocationResult::Recalling(shortage)) if shortage.has_silent_holder);
         let is_local = match right {
-            GrantingRight::Leased => self.lease.is_leader_silent || has_silent_holder(),
+            GrantingRight::Leased => {
+                self.lease.is_leader_silent
+                    || self.catalog.is_resident_backup_in_use()
+                    || has_silent_holder()
+            }
             GrantingRight::Isolated { .. } => true,
             GrantingRight::Denied(_) => false,
         };

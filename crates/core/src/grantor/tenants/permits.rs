@@ -311,7 +311,9 @@ impl Grantor {
     /// may have ended there, and a late renewal has then taken the permit of that node's next call.
     pub(crate) fn hold_permits_if_doubtful(&mut self, now: Moment, receipt: &Receipt) {
         let tenant = receipt.tag.tenant;
-        if tenant != TenantId::NONE && self.are_permits_doubtful(receipt) {
+        let is_soft =
+            || self.catalog.policy().rules(tenant).is_some_and(|rules| rules.has_soft_caps);
+        if tenant != TenantId::NONE && self.are_permits_doubtful(receipt) && !is_soft() {
             self.permits.doubtful_units.add(tenant, &receipt.lines);
             let until = self.catalog.held_until(now);
             self.permits.doubtful.push_back((until, tenant, receipt.lines.clone()));

@@ -3,6 +3,7 @@
 //! through proxies, which are cut with the link.
 
 use leasehold_client::ClientConfig;
+use leasehold_clock::Clock;
 use leasehold_cluster_tests::{
     Cluster, ClusterSettings, NetworkMode, enroll, leasehold_program, run_admin, vendor_key,
     wait_until,
@@ -79,12 +80,17 @@ impl TwoSites {
 
     pub(super) async fn start_load(&mut self) -> Load {
         let configs = [self.engine_config("east").await, self.engine_config("west").await];
-        Load::start(self.timings, &configs).await
+        let load = Load::start(self.timings, &configs).await;
+        if self.timings == Timings::default() {
+            // Meanwhile, west's engines try to move their calls to west.
+            load.assert_denies_nobody("before", Clock::Steady.now()).await;
+        }
+        load
     }
 
-    /// Waits until the backup set is on standby, and each site holds all units of its own set.
+    /// Waits until the backup set is on standby, and all units are at nodes with a lease.
     pub(super) async fn wait_until_armed(&mut self) {
-        wait_until("each set is at its home, and spare is on standby", 3 * TIMEOUT, async || {
+        wait_until("nodes hold all units, and spare is on standby", 2 * TIMEOUT, async || {
             let status = self.cluster.status(1).await;
             let units_at = |site: &[u64]| -> u64 {
                 let live = status.nodes.iter().filter(|node| node.lease() == v1::LeaseState::Live);
@@ -93,8 +99,9 @@ impl TwoSites {
             let mut spare = status.pools.iter().filter(|pool| pool.set == "spare");
             let is_armed = status.leader.is_some()
                 && spare.all(|pool| pool.state() == v1::SetState::Standby)
-                && units_at(self.layout.east) == UNITS.1 + PRODUCTION_MARKER.1
-                && units_at(self.layout.west) == UNITS.1 + SPARE_MARKER.1;
+                && units_at(&self.layout.nodes())
+                    == 2 * UNITS.1 + PRODUCTION_MARKER.1 + SPARE_MARKER.1
+                && units_at(self.layout.west) >= UNITS.1 + SPARE_MARKER.1;
             if !is_armed {
                 // Each poll costs a TLS handshake, and many clusters run side by side.
                 tokio::time::sleep(std::time::Duration::from_millis(self.timings.heartbeat_ms))

@@ -61,8 +61,8 @@ impl Load {
     /// Prints how long after `fault_ms` the engines of each site were last refused, and then served.
     /// That must be within `limit_ms`, and no call may be lost.
     pub(super) async fn assert_serves_within(&self, step: &str, fault_ms: u64, limit_ms: u64) {
-        // By then, each call from before the fault is either renewed or lost.
-        let settled_ms = fault_ms + self.timings.unfreeze_after_ms();
+        // By then, each call that runs now is either renewed or lost.
+        let settled_ms = Clock::Steady.now() + self.timings.unfreeze_after_ms();
         for (site, engines) in &self.sites {
             let gap_ms = wait_until("callers are served without a refusal", TIMEOUT, async || {
                 let errors = engines.errors().all();
@@ -77,9 +77,11 @@ impl Load {
                 (grants.max()? > quiet_ms).then_some(gap_ms)
             })
             .await;
-            let gap = Duration::from_millis(gap_ms);
+            let gap_s = Duration::from_millis(gap_ms).as_secs_f64();
             let wait = engines.waits().take_sorted().pop().unwrap_or_default();
-            println!("{step}: {site} is served after {gap:.1?}; the slowest grant took {wait:.1?}");
+            println!(
+                "{step}: {site} is served after {gap_s:.1}s; the slowest grant took {wait:.1?}"
+            );
             assert!(gap_ms <= limit_ms, "{step}: {site} is served too late");
         }
         self.assert_safe(step);

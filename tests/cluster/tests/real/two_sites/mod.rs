@@ -8,9 +8,7 @@ use std::time::Duration;
 
 use leasehold_clock::Clock;
 use leasehold_cluster_tests::surroundings::rerun_in_own_namespaces;
-use leasehold_cluster_tests::{
-    ClusterSettings, EngineGroup, expect_startup_failure_with, run_command, wait_until,
-};
+use leasehold_cluster_tests::{ClusterSettings, EngineGroup, run_command, wait_until};
 use leasehold_core::time::Timings;
 
 use self::fixture::{Layout, TwoSites};
@@ -130,6 +128,7 @@ async fn fail_over(sites: &mut TwoSites, fault: fn(&mut TwoSites)) -> Load {
 async fn fail_back(mut sites: TwoSites, mut load: Load) -> u64 {
     let repair_ms = Clock::Steady.now();
     sites.repair().await;
+    load.assert_denies_nobody("return", repair_ms).await;
     // The SDK takes a minute to move running calls home, whatever the timings are.
     if sites.timings == Timings::default() {
         sites.wait_until_armed().await;
@@ -137,8 +136,8 @@ async fn fail_back(mut sites: TwoSites, mut load: Load) -> u64 {
             "return: spare is on standby after {}s",
             (Clock::Steady.now() - repair_ms) / 1_000
         );
+        load.assert_denies_nobody("standby", repair_ms).await;
     }
-    load.assert_denies_nobody("return", repair_ms).await;
     let recognitions = load.finish().await;
     sites.wait_until_armed().await;
     sites.settle_with_vendor(recognitions).await
@@ -151,7 +150,6 @@ async fn restart_each_node(mut sites: TwoSites) {
         sites.cluster.stop(node).await;
         sites.repair().await;
     }
-    load.assert_denies_nobody("after the restarts", Clock::Steady.now()).await;
     load.assert_denies_nobody("restarts", start_ms).await;
     assert!(sites.settle_with_vendor(load.finish().await).await <= 1);
 }
@@ -205,8 +203,7 @@ async fn take_over(mut sites: TwoSites) {
 async fn start_from_copy(mut sites: TwoSites) {
     sites.power_off(sites.layout.west);
     let cluster = &mut sites.cluster;
-    let layout = cluster.layout(1);
-    let data = layout.data_dir();
+    let data = cluster.layout(1).data_dir();
     let original = cluster.path("original");
     let replace_by_copy = || {
         std::fs::rename(&data, &original).unwrap();
@@ -221,8 +218,10 @@ async fn start_from_copy(mut sites: TwoSites) {
     cluster.stop(1).await;
     replace_by_copy();
     for (flags, reason) in [(&[][..], "is a copy"), (&["--restored"], "is not alone")] {
-        let refusal = expect_startup_failure_with(&layout.config_path(), flags).await;
-        assert!(refusal.stderr.contains(reason), "{refusal:?}");
+        cluster.start_node_with(1, flags);
+        cluster.process(1).wait_for_exit(TIMEOUT).await.expect("a copy does not start");
+        cluster.discard(1);
+        assert!(cluster.log_since(1, 0).contains(reason), "{flags:?}");
     }
     std::fs::remove_dir_all(&data).unwrap();
     std::fs::rename(&original, &data).unwrap();
