@@ -32,7 +32,8 @@ impl Grantor {
 
     /// Softens a denial that is based on the leader's response to a request for units, if a newer
     /// catalog exists. The grantor has asked only for the license sets that it knows, and the newer
-    /// catalog may have others. A shortage is not final either if another site's backup set is active.
+    /// catalog may have others. A shortage is not final either if another site's backup set is active,
+    /// or if both sites serve and this node only waits after a restart.
     pub(crate) fn soften_allocation_denial(&self, denial: Denial) -> Denial {
         let may_be_stale = self.catalog.is_outdated() && !denial.reason.is_node_specific();
         let is_referred = denial.reason == DenialKind::Exhausted
@@ -40,6 +41,9 @@ impl Grantor {
                 .feature
                 .as_ref()
                 .is_some_and(|feature| self.catalog.directory.is_referred(feature));
-        if may_be_stale || is_referred { DenialKind::NotReady.into() } else { denial }
+        let is_waiting = denial.reason == DenialKind::Exhausted
+            && self.catalog.is_resident_backup_in_use()
+            && self.is_waiting_for_claims();
+        if may_be_stale || is_referred || is_waiting { DenialKind::NotReady.into() } else { denial }
     }
 }
