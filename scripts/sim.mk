@@ -7,8 +7,9 @@ CASES ?= 100000
 RESULTS := docs/testing/results
 SIMULATOR := cargo run --locked --profile sim --package leasehold-sim --
 
-cluster: tools ## Nodes and engines under faults, with and without tenants (SEEDS=100000)
+cluster: tools ## Nodes and engines under faults, with tenants, unlimited autonomy, and neither (SEEDS=100000)
 	$(STAGE) "tenants, $(SEEDS) seeds" $(SIMULATOR) --tenants 0..$(SEEDS)
+	$(STAGE) "two sites, $(SEEDS) seeds" $(SIMULATOR) --two-sites 0..$(SEEDS)
 	$(STAGE) "simulator, $(SEEDS) seeds" $(SIMULATOR) --seeds 0..$(SEEDS) $(ARGS)
 
 policies: tools ## Only the seeds with tenants; note the results (SEEDS=100000)

@@ -23,12 +23,16 @@ use leasehold_core::id::{
     AllocationId, CheckoutId, ClientId, ClusterId, EngineId, Epoch, NodeId, PoolId, ProcessId,
     Secret, SetName, ShortText, SiteName, TenantId, Url,
 };
+use leasehold_core::ledger::cloud::ContactCount;
 use leasehold_core::ledger::cloud::command::{CloudCommand, ExchangeStep, FailedAttempt};
 use leasehold_core::ledger::command::{
     AllocationAction, AllocationLine, Announcement, BootstrapConfig, Command, Heartbeat,
     ListedLine, MemberChange, MemberConfiguration, OperatorOrder, Provenance,
 };
 use leasehold_core::ledger::sign_ins::{Inviter, SignInCommand, SignInLink, SignInRole};
+use leasehold_core::ledger::{
+    AutonomyReport, EpisodeAge, HolderStep, LocalActivation, UNLIMITED_AUTONOMY_MS,
+};
 use leasehold_core::ledger::{
     AwayPolicy, Catalog, FailoverMode, HomeSetting, Ledger, Level, NodeView, Placement,
     RecoveryEdit, RecoveryMode, ServiceOutage, SupportedLevels, TenantCommand,
@@ -450,7 +454,43 @@ fn history_of_level_4() -> Vec<Command> {
     ];
     commands.push(operate(HOLDER, epoch.0, 1, actions));
     commands.extend(member_records(epoch));
+    add_holder_commands(&mut commands, epoch);
     commands
+}
+
+/// Leaves unlimited units that a second lease has inherited, and an adopted activation.
+fn add_holder_commands(commands: &mut Vec<Command>, epoch: Epoch) {
+    let ledger = replay(commands);
+    let home = ledger.site_of(HOLDER).cloned().map(HomeSetting::At);
+    let mut report = AutonomyReport { is_waiting: true, ..AutonomyReport::default() };
+    for (set, _) in ledger.sets().iter() {
+        let placement = Placement {
+            home: home.clone(),
+            autonomy_ms: Some(UNLIMITED_AUTONOMY_MS),
+            ..Placement::default()
+        };
+        commands.push(Command::Place {
+            set: set.clone(),
+            after: ledger.placement_number(set),
+            placement,
+        });
+        let peaks = ledger.pools().keys().map(|pool| (*pool, 1)).collect();
+        let continues = Some(EpisodeAge { number: 1, active_ms: 2 });
+        report
+            .activations
+            .insert(set.clone(), LocalActivation { active_ms: 604_800_000, peaks, continues });
+    }
+    let contact = replay(commands).view(HOLDER).autonomy.unwrap().contact;
+    report.contact = Some(ContactCount { age_ms: contact.age_ms + 5, ..contact });
+    let step = |step| Command::Holder { node: HOLDER, step };
+    commands.extend([
+        step(HolderStep::Report { epoch, seq: 0, report }),
+        step(HolderStep::AnnounceStop { epoch }),
+        open(HOLDER, 8, epoch.0, None),
+        step(HolderStep::Surrender { epoch, used: Vec::new() }),
+        step(HolderStep::DeclareGone),
+    ]);
+    assert!(replay(commands).holds_unlimited(HOLDER));
 }
 
 fn member_records(epoch: Epoch) -> [Command; 4] {

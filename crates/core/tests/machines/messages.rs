@@ -13,6 +13,8 @@ use leasehold_core::grantor::message::{
     HeartbeatAck, OpenLeaseOutcome, OpenLeaseResponse, OperationResponse, PoolUse, Recall,
     RejectedEngines, UnitBreakdown, WallClockReport,
 };
+use leasehold_core::grantor::{AutonomyRecord, Isolation, PlannedStop};
+use leasehold_core::id::CheckoutId;
 use leasehold_core::id::{AllocationId, Epoch, NodeId, PoolId, ProcessId};
 use leasehold_core::ledger::command::{ActionOutcome, AllocationAction};
 use leasehold_core::ledger::{Checkpoint, Ledger, NodeView};
@@ -56,6 +58,28 @@ fn heartbeats_keep_their_bytes() {
     );
     let ack = HeartbeatAck { live: true, is_renewed: false, view: empty_view() };
     assert_golden("heartbeat-answer", &ack);
+}
+
+#[test]
+fn the_record_of_an_unlimited_autonomy_keeps_its_bytes() {
+    let call = CheckoutId::new(Epoch(1), 2);
+    let allocation = AllocationId(3);
+    let held = serde_json::json!({"allotment": 3, "pool": 4, "units": 5, "autonomy_ms": u64::MAX});
+    let activations = [("spare".parse().unwrap(), Default::default())].into();
+    let record = AutonomyRecord {
+        epoch: Epoch(1),
+        generation: 6,
+        timings_change: 7,
+        allocations: vec![serde_json::from_value(held).unwrap()],
+        handed_over: [call].into(),
+        merged: [call].into(),
+        isolation: Some(Isolation { silent_ms: 8, activations, ..Isolation::default() }),
+        stop: Some(PlannedStop {
+            free: [(allocation, 4)].into(),
+            calls: [(call, allocation)].into(),
+        }),
+    };
+    assert_golden("autonomy-record", &record);
 }
 
 #[test]

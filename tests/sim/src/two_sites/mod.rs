@@ -148,6 +148,14 @@ impl SimWorld {
     ) {
         self.trace(|| format!("process {process} saves {record:?}"));
         self.note_activation(process, checks::has_activation(&record));
+        let machine = self.processes[process].machine;
+        if self.machines[machine]
+            .record
+            .as_ref()
+            .is_some_and(|old| old.timings_change < record.timings_change)
+        {
+            self.mark_unhealthy(machine, "the node was recording new timings");
+        }
         if self.rng.chance_per_mille(500) {
             self.store_record(process, &record);
         }

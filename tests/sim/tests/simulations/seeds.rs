@@ -5,7 +5,7 @@
 
 use leasehold_sim::{
     FIRST_TENANT_SEED, SeedReport, SeedsSummary, missing_kinds, run_many, run_tenants_many,
-    run_traced, unknown_kinds,
+    run_traced, run_two_sites_many, unknown_kinds,
 };
 
 /// The number of seeds in a plain `cargo test`. They take some seconds, and every frequent kind of
@@ -21,11 +21,15 @@ fn no_unit_is_granted_twice_and_all_clusters_recover() {
     require_success(&run_many(0..seeds, &|_, _| {}));
 }
 
-/// Each has a sequence of faults that fewer than one seed in 10,000 has.
+/// Each has a sequence of faults that few seeds have.
 #[test]
 fn rare_histories_break_no_rule() {
     for seed in [27_286, 34_447, 39_370, 53_292, 55_679, 64_919, 71_666, 76_128, 78_831] {
         let failures = run_many(seed..seed + 1, &|_, _| {}).failures;
+        assert_eq!(failures.first().map(SeedReport::describe_failure), None);
+    }
+    for seed in [279, 341, 510, 528] {
+        let failures = run_two_sites_many(seed..seed + 1, &|_, _| {}).failures;
         assert_eq!(failures.first().map(SeedReport::describe_failure), None);
     }
     for seed in [2_049, 2_441, 3_870, 6_525] {
@@ -37,6 +41,21 @@ fn rare_histories_break_no_rule() {
 #[test]
 fn caps_reservations_and_evictions_hold_under_all_faults() {
     require_success(&run_tenants_many(0..TENANT_SEEDS, &|_, _| {}));
+}
+
+#[test]
+fn unlimited_units_are_granted_once_through_all_faults_and_restarts() {
+    let summary = run_two_sites_many(0..80, &|_, _| {});
+    assert_eq!(summary.failures.first().map(SeedReport::describe_failure), None);
+    for kind in [
+        "resumed after a crash",
+        "resumed after a planned stop",
+        "resumed with an activation",
+        "inherited units claimed",
+        "activation adopted",
+    ] {
+        assert!(summary.event_counts.iter().any(|(seen, _)| seen == kind), "never seen: {kind}");
+    }
 }
 
 #[expect(clippy::print_stdout, reason = "the counts explain a failure")]

@@ -268,7 +268,8 @@ impl CheckoutTable {
     /// Whether this process has granted the checkout in `epoch`.
     pub(crate) fn has_granted(&self, epoch: Epoch, id: CheckoutId) -> bool {
         let first = self.granted_count >> GENERATION_SHIFT << GENERATION_SHIFT;
-        (CheckoutId::new(epoch, first)..=CheckoutId::new(epoch, self.granted_count)).contains(&id)
+        let last = first | ((1 << GENERATION_SHIFT) - 1);
+        (CheckoutId::new(epoch, first)..=CheckoutId::new(epoch, last)).contains(&id)
     }
 
     /// The id of the next checkout that this node grants under the lease `epoch`.

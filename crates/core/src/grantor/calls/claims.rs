@@ -55,11 +55,10 @@ impl Grantor {
     pub(crate) fn is_reclaimed_in_error(&self, presented: &Receipt, lines: &[ReceiptLine]) -> bool {
         let is_named =
             |id: &AllocationId| presented.lines.iter().any(|line| line.allocation == *id);
-        self.is_claimed_in_error(presented, lines)
-            || lines.iter().any(|line| {
-                let sources = self.balances.doubtful_sources(line.allocation);
-                !sources.is_empty() && !is_named(&line.allocation) && !sources.iter().any(is_named)
-            })
+        lines.iter().any(|line| {
+            let sources = self.balances.doubtful_sources(line.allocation);
+            !sources.is_empty() && !is_named(&line.allocation) && !sources.iter().any(is_named)
+        })
     }
 
     /// Whether the permits that came with this checkout may be those of another call.

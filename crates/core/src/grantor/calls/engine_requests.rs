@@ -408,7 +408,10 @@ impl Grantor {
             CheckoutState::Ended => return Err(DenialKind::ReceiptExpired),
             // The checkout is being transferred to another node, and the outcome is not known yet.
             CheckoutState::Departing => return Err(DenialKind::NotReady),
-            CheckoutState::Running if self.is_reclaimed_in_error(&receipt, &checkout.lines) => {
+            CheckoutState::Running
+                if self.is_reclaimed_in_error(&receipt, &checkout.lines)
+                    || self.is_claimed_in_error(&receipt, &checkout.lines) =>
+            {
                 return Err(DenialKind::NotReady);
             }
             CheckoutState::Running => {}

@@ -95,7 +95,7 @@ impl Ledger {
         }
     }
 
-    fn live_allocations_of(&self, node: NodeId) -> impl Iterator<Item = &Allocation> {
+    pub(super) fn live_allocations_of(&self, node: NodeId) -> impl Iterator<Item = &Allocation> {
         self.allocations.live_of(node).filter_map(|id| self.allocations.get(id))
     }
 

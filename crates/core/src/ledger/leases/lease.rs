@@ -324,12 +324,14 @@ impl Ledger {
         lease.live = false;
         lease.is_isolated = false;
         lease.operation_outcomes.clear();
+        let licenses = self.live_allocations_of(node).filter(|held| held.license_units() > 0);
+        let longest_autonomy_ms = licenses.map(|held| held.autonomy_ms).max().unwrap_or(0);
         // The sum over all pools, for the event log. It can't overflow, because POOLS_MAX ×
         // UNITS_PER_POOL_MAX is below `u64::MAX`.
         let mut frozen_units = 0;
         for id in self.allocations.live_of(node).collect::<Vec<_>>() {
             self.allocations.update(id, |allocation| {
-                allocation.state = allocation.frozen_with(lease_state);
+                allocation.freeze(lease_state, longest_autonomy_ms);
                 frozen_units += allocation.license_units();
             });
         }

@@ -49,6 +49,8 @@ pub(crate) struct HolderRecord {
     pub is_waiting: bool,
     /// From the announcement of a planned stop until the next lease.
     pub is_stopping: bool,
+    /// Its last report had an activation of its own.
+    pub is_activating: bool,
     /// See [`crate::ledger::AutonomyReport::backup_use`].
     pub backup_use: BTreeMap<PoolId, u64>,
     /// The node's peaks while it was isolated, until the episode of their set ends.
@@ -98,16 +100,17 @@ impl Allocation {
             && self.state != AllocationState::Frozen(FrozenLease::Ended)
     }
 
-    /// How the allocation freezes when its lease ends in this state.
-    pub(super) fn frozen_with(&self, lease: FrozenLease) -> AllocationState {
-        AllocationState::Frozen(if self.is_unlimited() {
+    /// Freezes the allocation at the end of its lease. The node has no licenses with more than `longest_autonomy_ms`.
+    pub(super) fn freeze(&mut self, lease: FrozenLease, longest_autonomy_ms: u64) {
+        if self.autonomy_ms == UNLIMITED_AUTONOMY_MS {
+            // Permits and empty allocations must not wait for ever when the licenses don't.
+            self.autonomy_ms = longest_autonomy_ms;
+        }
+        self.state = AllocationState::Frozen(if self.is_unlimited() {
             FrozenLease::MaybeLive
-        } else if self.autonomy_ms == UNLIMITED_AUTONOMY_MS && self.units.is_zero() {
-            // No timer would ever end it.
-            FrozenLease::Ended
         } else {
             lease
-        })
+        });
     }
 }
 

@@ -86,12 +86,13 @@ impl Ledger {
 
     /// Whether this report would change nothing.
     pub(crate) fn knows_autonomy_report(&self, node: NodeId, report: &AutonomyReport) -> bool {
-        let known = self.holders.get(&node).map(|holder| AutonomyReport {
+        let holder = self.holders.get(&node);
+        let known = holder.map(|holder| AutonomyReport {
             is_waiting: holder.is_waiting,
             backup_use: holder.backup_use.clone(),
             ..AutonomyReport::default()
         });
-        *report == known.unwrap_or_default()
+        *report == known.unwrap_or_default() && !holder.is_some_and(|holder| holder.is_activating)
     }
 
     /// Applies the report of heartbeat `seq`, unless a newer heartbeat has overtaken it.
@@ -107,6 +108,7 @@ impl Ledger {
         }
         let holder = self.holders.entry(node).or_default();
         holder.is_waiting = report.is_waiting;
+        holder.is_activating = !report.activations.is_empty();
         holder.backup_use.clone_from(&report.backup_use);
         for (set, activation) in &report.activations {
             self.adopt_activation(node, set, activation);
@@ -151,7 +153,9 @@ impl Ledger {
             let holder = self.holders.get(&node);
             !self.is_live_and_connected(node)
                 || holder.is_some_and(|holder| {
-                    holder.is_waiting || holder.backup_use.contains_key(&pool)
+                    holder.is_waiting
+                        || holder.is_activating
+                        || holder.backup_use.contains_key(&pool)
                 })
         };
         let has_units = |node: &NodeId| self.live_licenses_of(*node).any(|(held, _)| held == pool);

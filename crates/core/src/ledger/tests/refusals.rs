@@ -236,7 +236,7 @@ fn refusal_name(refusal: &CommandRefusal) -> &'static str {
         CommandRefusal::AlreadyAggregated { .. } => "AlreadyAggregated",
         // Only a rebuilt ledger is closed, so `recovery` tests this one.
         CommandRefusal::Closed => "Closed",
-        // `unlimited` tests this one.
+        // The scenarios of an unlimited autonomy test this one.
         CommandRefusal::NotFenced { .. } => "NotFenced",
         // `ledger/cloud/tests.rs` tests the refusals of the commands about the vendor.
         CommandRefusal::Cloud(_) => "Cloud",

@@ -5,9 +5,13 @@
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
+use std::collections::BTreeMap;
 
 use super::arbitrary::{number, set, site};
+use crate::id::{Epoch, NodeId, PoolId};
+use crate::ledger::cloud::ContactCount;
 use crate::ledger::command::Command;
+use crate::ledger::{AutonomyReport, HolderStep, LocalActivation, UNLIMITED_AUTONOMY_MS};
 use crate::ledger::{AwayPolicy, FailoverMode, HomeSetting, Placement};
 
 /// Settings that suit either a production set or a backup set, but not always the set that they are
@@ -43,7 +47,39 @@ fn placement() -> impl Strategy<Value = Placement> {
             ..Placement::default()
         },
     );
-    prop_oneof![production, backup]
+    let unlimited = site().prop_map(|home| Placement {
+        home: Some(HomeSetting::At(home)),
+        autonomy_ms: Some(UNLIMITED_AUTONOMY_MS),
+        ..Placement::default()
+    });
+    prop_oneof![production, backup, unlimited]
+}
+
+fn holder_step() -> impl Strategy<Value = HolderStep> {
+    let epoch = || number().prop_map(Epoch);
+    let report =
+        (any::<bool>(), set(), number(), number()).prop_map(|(is_waiting, set, ms, units)| {
+            let peaks: BTreeMap<_, _> = (0..5).map(|pool| (PoolId(pool), units)).collect();
+            let activation =
+                LocalActivation { active_ms: ms, peaks: peaks.clone(), continues: None };
+            let contact = Some(ContactCount { age_ms: ms, ..ContactCount::default() });
+            AutonomyReport {
+                is_waiting,
+                backup_use: peaks,
+                activations: [(set, activation)].into(),
+                contact,
+            }
+        });
+    prop_oneof![
+        (epoch(), 0..2_u64, report).prop_map(|(epoch, seq, report)| HolderStep::Report {
+            epoch,
+            seq,
+            report
+        }),
+        epoch().prop_map(|epoch| HolderStep::AnnounceStop { epoch }),
+        epoch().prop_map(|epoch| HolderStep::Surrender { epoch, used: Vec::new() }),
+        Just(HolderStep::DeclareGone),
+    ]
 }
 
 pub(super) fn command() -> impl Strategy<Value = Command> {
@@ -51,6 +87,8 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         (set(), option::of(number()), any::<bool>())
             .prop_map(|(set, for_ms, is_drill)| Command::Activate { set, for_ms, is_drill }),
         set().prop_map(|set| Command::StandDown { set }),
+        (1..4_u64, holder_step())
+            .prop_map(|(node, step)| Command::Holder { node: NodeId(node), step }),
         (set(), number(), placement()).prop_map(|(set, after, placement)| Command::Place {
             set,
             after,

@@ -16,6 +16,7 @@ use proptest::test_runner::TestRunner;
 use super::arbitrary::{command, sign_in_command};
 use super::{cloud, proptest_config, tenants};
 use crate::id::{AllocationId, Epoch, NodeId, SiteName};
+use crate::ledger::HolderStep;
 use crate::ledger::command::{AllocationAction, BootstrapConfig, Command, ListedLine};
 use crate::ledger::sign_ins::SIGN_INS_LEVEL;
 use crate::ledger::tests::fixture::{
@@ -110,7 +111,7 @@ fn the_fuzz_tests_generate_every_command() {
 }
 
 /// The number of variants of [`Command`].
-const COMMAND_KINDS: usize = 40;
+const COMMAND_KINDS: usize = 41;
 
 /// The match has no `_`, so a new command does not compile until it is added here.
 fn command_name(command: &Command) -> &'static str {
@@ -252,6 +253,13 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
         }
         Command::Allocate { node, epoch, .. }
         | Command::Fence { node, epoch, .. }
+        | Command::Holder {
+            node,
+            step:
+                HolderStep::Report { epoch, .. }
+                | HolderStep::AnnounceStop { epoch }
+                | HolderStep::Surrender { epoch, .. },
+        }
         | Command::ConfirmStopped { node, epoch } => {
             *epoch = view_of(node).newest_epoch;
         }
