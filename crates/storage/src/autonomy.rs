@@ -103,7 +103,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let store = store_in(directory.path());
         store.save(b"units").unwrap();
-        store.clone().close().unwrap();
+        store.close().unwrap();
         assert!(store.save(b"units").is_err());
         assert_eq!(store.load().unwrap(), None);
     }

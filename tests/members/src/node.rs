@@ -453,9 +453,8 @@ impl MemberProcess {
         if let Some(formation) = member.formation_task(timings()) {
             tokio::spawn(formation.run(stop.clone()));
         }
-        let watchdog =
-            exit_on_removal_or_failure(member.clone(), number, network.clone(), stop.clone());
-        tokio::spawn(watchdog);
+        let network = network.clone();
+        tokio::spawn(exit_on_removal_or_failure(member.clone(), number, network, stop.clone()));
         Ok(Self { number, member, directory, next_index_to_compare: 0, clock, stop })
     }
 

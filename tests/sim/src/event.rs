@@ -210,6 +210,7 @@ impl SimPeerRequest {
 }
 
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "recalls are rare")]
 pub(crate) enum SimPeerResponse {
     ToGrantor(PeerResponse),
     /// The response to a recall: how many units of each pool the node is returning.

@@ -108,15 +108,7 @@ impl RunPlan {
         let initial_timings = random_timings(profile, has_retry_slack, rng);
         let machines = random_machine_count(profile, rng);
         let lease = initial_timings.lease_ms * MS;
-        // Faults happen for this many lease durations, or for up to twice as many.
-        let min_leases = match profile {
-            FaultProfile::LongPartitions => 10,
-            // The run is long enough for units of moved calls to be merged, and for their new node
-            // to die after that.
-            FaultProfile::Overlapping if rng.chance_per_mille(250) => 20,
-            FaultProfile::Overlapping | FaultProfile::SingleFault => 5,
-        };
-        let heal_at = lease * rng.between(min_leases, 2 * min_leases);
+        let heal_at = lease * random_leases_with_faults(profile, rng);
         // Timing changes have an RNG of their own, so that they don't shift the draws of the rest
         // of the run.
         let mut timings_rng = SeededRng::new(seed ^ TIMING_CHANGES_SALT);
@@ -190,6 +182,18 @@ impl RunPlan {
 
 /// How long an engine waits for a response.
 pub(crate) const REQUEST_TIMEOUT: TrueTime = 2 * SECOND;
+
+/// For how many lease durations faults happen.
+fn random_leases_with_faults(profile: FaultProfile, rng: &mut SeededRng) -> u64 {
+    let min_leases = match profile {
+        FaultProfile::LongPartitions => 10,
+        // The run is long enough for units of moved calls to be merged, and for their new node
+        // to die after that.
+        FaultProfile::Overlapping if rng.chance_per_mille(250) => 20,
+        FaultProfile::Overlapping | FaultProfile::SingleFault => 5,
+    };
+    rng.between(min_leases, 2 * min_leases)
+}
 
 fn random_machine_count(profile: FaultProfile, rng: &mut SeededRng) -> usize {
     match (profile, rng.below(10)) {

@@ -54,7 +54,7 @@ pub(crate) type SeedProgressFn<'a> = &'a (dyn Fn(&SeedReport, &SeedsSummary) + S
 /// If this many seeds don't detect a mutation, it has survived. All known mutations need far fewer.
 pub const MAX_SEEDS: u64 = 2_000;
 /// After this many failures, the remaining seeds are not run.
-const MAX_FAILURES: usize = 200;
+const MAX_FAILURES: usize = 20;
 
 impl SeedReport {
     /// The broken rule, the version, and the command that replays the seed.

@@ -4,7 +4,7 @@ use std::hash::Hash;
 
 use foldhash::{HashMap, HashSet};
 use leasehold_core::analysis::idle_units::available_by_tenant;
-use leasehold_core::id::FeatureId;
+use leasehold_core::id::{FeatureId, PoolId};
 use leasehold_core::ledger::{Ledger, NotServedReason, PoolTotals};
 use leasehold_node::peers::NodeReports;
 use leasehold_node::peers::pool_use::{ClusterPoolUse, PoolUseSums};
@@ -26,6 +26,10 @@ pub(super) fn pool_statuses(
     let denied = sum_by_key(all_reports.clone().flat_map(|report| &report.denied), |times| *times);
     // Overrun is the time for which clients kept working after a checkout had expired.
     let overrun_ms = sum_by_key(all_reports.flat_map(|report| &report.overrun_ms), |ms| *ms);
+    let mut isolated: HashMap<PoolId, u64> = HashMap::default();
+    for (pool, units) in ledger.isolated_units() {
+        *isolated.entry(pool).or_default() += units.get();
+    }
     let pools = ledger.pools().iter().map(|(id, pool)| {
         let totals = ledger.pool_totals(*id).unwrap_or_default();
         let PoolTotals { entitled, reserve, live: allocated, frozen } = totals;
@@ -37,7 +41,11 @@ pub(super) fn pool_statuses(
         let ClusterPoolUse { in_use, held_back, free } =
             pool_use.of_pool(*id).limited_to(allocated);
         // If reports are missing, the difference would count the use at silent nodes as free.
-        let free_at_nodes = if live.is_complete { allocated - in_use - held_back } else { free };
+        let free_at_nodes = if live.is_complete {
+            (allocated - in_use - held_back).saturating_sub(isolated.get(id).copied().unwrap_or(0))
+        } else {
+            free
+        };
         let reserved = available_by_tenant(ledger, &live.reports, *id).map(|(_, units)| units);
         let overrun_ms = overrun_ms.get(id).copied().unwrap_or(0);
         v1::PoolStatus {

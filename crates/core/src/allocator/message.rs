@@ -48,6 +48,7 @@ pub struct HeartbeatRequest {
 
 /// What the allocator, which does no I/O itself, asks its caller to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "most effects are responses")]
 pub enum AllocatorEffect {
     /// Send the response to the request that was passed in with this ticket.
     Respond { ticket: ResponseTicket, response: PeerResponse },

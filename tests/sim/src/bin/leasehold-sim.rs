@@ -22,7 +22,7 @@ const USAGE: &str = "usage:
   leasehold-sim --seeds FIRST..END [--results FILE]
   leasehold-sim --tenants FIRST..END [--results FILE]
   leasehold-sim --two-sites FIRST..END [--results FILE]
-       leasehold-sim --seed NUMBER [--trace] [--without RULE]
+  leasehold-sim --seed NUMBER [--trace] [--without RULE]
   leasehold-sim --mutations [--results FILE]
   leasehold-sim --metering FIRST..END [--results FILE]
   leasehold-sim --vendor FIRST..END [--results FILE]

@@ -30,12 +30,10 @@ use crate::grantor::queue::wait_queue::{Waiter, WaiterKind, total_units};
 use crate::grantor::tenants::reserved_parts::{PoolReach, PoolScope};
 use crate::grantor::{Bearer, EngineSlot, Grantor};
 use crate::id::{ClientId, RequestId, TenantId};
-use crate::ledger::UNLIMITED_AUTONOMY_MS;
 use crate::limits::{
     CHECKOUTS_MAX, FEATURES_PER_CHECKOUT_MAX, UNITS_PER_LINE_MAX, WAIT_MS_MAX,
     WAITING_RETRIES_PER_REQUEST_MAX,
 };
-use crate::receipt::ReceiptLine;
 use crate::receipt::{Receipt, ReceiptError};
 use crate::tenants::{CallTag, PolicyRule};
 use crate::time::{Moment, Now};
@@ -137,29 +135,6 @@ impl Grantor {
         if item.wait_ms > 0 && self.waiter_of(item.request).is_some() {
             self.activity
                 .push(now.steady, Activity::Waiting { request: item.request.into(), wait_ms });
-        }
-        Ok(())
-    }
-
-    /// If the steady (monotonic) clock stood still, as in a paused VM, the grantor can't tell how much of a checkout's
-    /// lifetime is left. So it can't even repeat an earlier grant, unless no other clock ever frees its units.
-    fn require_steady_clock(
-        &mut self,
-        now: Now,
-        right: GrantingRight,
-        request: RequestId,
-    ) -> Result<(), Denial> {
-        let is_timed = |line: &ReceiptLine| {
-            self.balances.autonomy_of(line.allocation) != Some(UNLIMITED_AUTONOMY_MS)
-        };
-        let was_granted = self
-            .checkouts
-            .by_request(request)
-            .is_some_and(|checkout| checkout.lines.iter().any(is_timed));
-        if self.has_unconfirmed_pause(now)
-            && (was_granted || matches!(right, GrantingRight::Denied(_)))
-        {
-            return Err(DenialKind::CutOff.into());
         }
         Ok(())
     }

@@ -9,9 +9,10 @@
 //! clock, and records a pause of the machine if it finds one.
 
 use crate::grantor::Grantor;
-use crate::grantor::message::DenialKind;
-use crate::id::AllocationId;
+use crate::grantor::message::{Denial, DenialKind};
+use crate::id::{AllocationId, RequestId};
 use crate::ledger::UNLIMITED_AUTONOMY_MS;
+use crate::receipt::ReceiptLine;
 use crate::time::Now;
 
 /// Which units a grantor may grant at a given moment.
@@ -105,5 +106,28 @@ impl Grantor {
         // Otherwise it is still starting its lease.
         let was_granting = self.lease.grant_until().is_some();
         Some(if was_granting { DenialKind::CutOff } else { DenialKind::NotReady })
+    }
+
+    /// If the steady (monotonic) clock stood still, as in a paused VM, the grantor can't tell how much of a checkout's
+    /// lifetime is left. So it can't even repeat an earlier grant, unless no other clock ever frees its units.
+    pub(crate) fn require_steady_clock(
+        &mut self,
+        now: Now,
+        right: GrantingRight,
+        request: RequestId,
+    ) -> Result<(), Denial> {
+        let is_timed = |line: &ReceiptLine| {
+            self.balances.autonomy_of(line.allocation) != Some(UNLIMITED_AUTONOMY_MS)
+        };
+        let was_granted = self
+            .checkouts
+            .by_request(request)
+            .is_some_and(|checkout| checkout.lines.iter().any(is_timed));
+        if self.has_unconfirmed_pause(now)
+            && (was_granted || matches!(right, GrantingRight::Denied(_)))
+        {
+            return Err(DenialKind::CutOff.into());
+        }
+        Ok(())
     }
 }

@@ -118,9 +118,8 @@ impl Ledger {
             }
             old_lease_state = FrozenLease::MaybeLive;
         }
-        // The state is `Ended` even if `process` held the old lease itself and still runs. A
-        // process drops its allocations before it opens a new lease, so it grants nothing of the
-        // old epoch.
+        // The state is `Ended` even if `process` held the old lease itself and still runs: before it opens a
+        // new lease, it drops all allocations that it won't inherit.
         let frozen = self.end_lease(node, old_lease_state);
         let epoch = Epoch(self.next_number());
         debug_assert!(

@@ -22,6 +22,7 @@ use crate::ledger::event::EventKind;
 use crate::ledger::{
     Allocation, AllocationState, AutonomyReport, EpisodeAge, FrozenLease, Ledger, Level,
 };
+use crate::units::Units;
 
 /// The format level from which an autonomy may be unlimited.
 pub const UNLIMITED_LEVEL: Level = Level(4);
@@ -149,6 +150,20 @@ impl Ledger {
     /// Whether a node may grant unlimited units without the leader's knowledge.
     pub(crate) fn has_absent_holder(&self) -> bool {
         self.allocations.unlimited_holders().any(|node| !self.is_live_and_connected(node))
+    }
+
+    /// The holders whose units are stranded, or are not free yet after [`HolderStep::DeclareGone`].
+    pub(crate) fn holders_with_frozen_units(&self) -> impl Iterator<Item = NodeId> {
+        self.holders.keys().copied().filter(|node| {
+            let (_, frozen) = self.allocations.units_of(*node);
+            frozen > 0
+        })
+    }
+
+    /// The licenses that isolated nodes hold. No report tells how many of them are in use.
+    pub fn isolated_units(&self) -> impl Iterator<Item = (PoolId, Units)> {
+        let isolated = self.leases().filter(|(_, lease)| !lease.is_live_and_connected());
+        isolated.flat_map(|(node, _)| self.allocations.live_licenses_of(node))
     }
 
     /// Whether the ledger has applied the node's [`HolderStep::AnnounceStop`].

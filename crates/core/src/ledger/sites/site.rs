@@ -184,8 +184,9 @@ impl Ledger {
                 }
             }
         }
-        // A site without members can't be down, unless a recovery has taken them.
-        for site in self.unreplaced_nodes().filter_map(|node| self.site_of(node)) {
+        // A site without members can't be down, unless a recovery has taken them, or they keep unlimited units.
+        let missed = self.unreplaced_nodes().chain(self.holders_with_frozen_units());
+        for site in missed.filter_map(|node| self.site_of(node)) {
             live_by_site.entry(site.clone()).or_default();
         }
         self.sites.retain(|name, _| live_by_site.contains_key(name));

@@ -253,16 +253,7 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
         }
         Command::Allocate { node, epoch, .. }
         | Command::Fence { node, epoch, .. }
-        | Command::Holder {
-            node,
-            step:
-                HolderStep::Report { epoch, .. }
-                | HolderStep::AnnounceStop { epoch }
-                | HolderStep::Surrender { epoch, .. },
-        }
-        | Command::ConfirmStopped { node, epoch } => {
-            *epoch = view_of(node).newest_epoch;
-        }
+        | Command::ConfirmStopped { node, epoch } => *epoch = view_of(node).newest_epoch,
         Command::Freeze { node, epoch, seq, .. } => {
             if let Some(lease) = ledger.node(*node).and_then(|record| record.lease.as_ref()) {
                 (*epoch, *seq) = (lease.epoch, lease.seq);
@@ -275,6 +266,7 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
                 line.allocation = held.allocation;
             }
         }
+        Command::Holder { node, step } => steer_holder_step(step, view_of(node).newest_epoch),
         Command::ListCalls { node, epoch, lines } => steer_list(ledger, node, epoch, lines),
         Command::ConfirmLeaseEnd { allocations } | Command::Unfreeze { allocations } => {
             *allocations = ledger.allocations().map(|(id, _)| *id).step_by(2).collect();
@@ -311,10 +303,18 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
         | Command::SignIn(_)
         | Command::RecordConfiguration { .. }
         | Command::RecordBackup
-        | Command::Holder { .. }
         | Command::RecordMemberChange { .. } => {}
     }
     command
+}
+
+fn steer_holder_step(step: &mut HolderStep, newest: Epoch) {
+    if let HolderStep::Report { epoch, .. }
+    | HolderStep::AnnounceStop { epoch }
+    | HolderStep::Surrender { epoch, .. } = step
+    {
+        *epoch = newest;
+    }
 }
 
 /// The number of the site's drain, or 0.
