@@ -350,27 +350,38 @@ mutations! {
     WaitIgnoresLaterMove = ("frozen units don't wait for a call that came late", 6)
         => ["service: units granted twice"],
     /// Unlimited autonomy: the ledger frees the standby units of a silent node when its lease is over.
-    StandbyUnitsFreed = ("standby units are freed after one lease", 2_000_000_001) => ["although its lease"],
+    StandbyUnitsFreed = ("standby units are freed after one lease", 2_000_000_008)
+        => ["a disk records"],
     /// Unlimited autonomy: a fence frees the units of a machine that is off, although it may boot again.
-    PoweredOffFrees = ("a powered-off node loses its unlimited units", 2_000_000_001) => ["although its lease"],
+    PoweredOffFrees = ("a powered-off node loses its unlimited units", 2_000_000_018)
+        => ["a disk records"],
     /// Unlimited autonomy: the removal of a node frees its units.
-    RemovalFrees = ("a removal frees unlimited units", 2_000_000_001) => ["although its lease"],
+    RemovalFrees = ("a removal frees unlimited units", 2_000_000_013)
+        => ["a disk records"],
     /// Unlimited autonomy: a new lease frees the units of the old one.
-    OpenLeaseFrees = ("a new lease frees unlimited units", 2_000_000_001) => ["although its lease"],
+    OpenLeaseFrees = ("a new lease frees unlimited units", 2_000_000_001)
+        => ["a disk records"],
     /// Unlimited autonomy: a node gives units away before its record has shrunk.
-    RecordShrinksLate = ("the record shrinks after a return", 2_000_000_001) => ["engines may use"],
+    RecordShrinksLate = ("the record shrinks after a return", 2_000_000_001)
+        => ["a disk records"],
     /// Unlimited autonomy: after a crash, all recorded units are free.
-    CrashedNodeGrantsAtOnce = ("a crashed node grants at once", 2_000_000_001) => ["engines may use"],
+    CrashedNodeGrantsAtOnce = ("a crashed node grants at once", 2_000_000_002)
+        => ["engines may use"],
     /// Unlimited autonomy: a restarted node returns units that earlier calls may use.
-    UnclaimedUnitsReturned = ("a crashed node returns unclaimed units", 2_000_000_001) => ["engines may use"],
+    UnclaimedUnitsReturned = ("a crashed node returns unclaimed units", 2_000_000_001)
+        => ["engines may use"],
     /// Unlimited autonomy: the record lacks the checkouts that have left with their units.
-    HandedOverCallRenewed = ("a crashed node renews a call that it has handed over", 2_000_000_001) => ["was handed over has claimed"],
+    HandedOverCallRenewed = ("a crashed node renews a call that it has handed over", 2_000_000_014)
+        => ["was handed over has claimed"],
     /// Unlimited autonomy: the list of a planned stop stays on the disk.
-    StopListUsedTwice = ("the list of a planned stop is used twice", 2_000_000_001) => ["engines may use"],
+    StopListUsedTwice = ("the list of a planned stop is used twice", 2_000_000_010)
+        => ["engines may use"],
     /// Unlimited autonomy: the ledger does not adopt what an isolated node has activated.
-    ActivationNotReported = ("an activation is never reported", 2_000_000_001) => ["never counts"],
+    ActivationNotReported = ("an activation is never reported", 2_000_000_003)
+        => ["never counts"],
     /// Unlimited autonomy: an adopted activation stays on the disk.
-    ActivationReportedTwice = ("an activation is reported twice", 2_000_000_001) => ["counts twice"],
+    ActivationReportedTwice = ("an activation is reported twice", 2_000_000_018)
+        => ["counts twice"],
 }
 
 impl Mutation {

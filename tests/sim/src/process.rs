@@ -216,6 +216,7 @@ impl SimWorld {
         let client = ClientId::ANYONE;
         let no_usage = EngineUsage::default();
         let reply_to = SimReplyTo::Engine { engine, rpc_id: message.rpc_id };
+        self.remember_renewal(engine, &message.request);
         match message.request {
             SimEngineRequest::Checkout(item) => {
                 let ticket = self.new_checkout_ticket(process, reply_to, &item);

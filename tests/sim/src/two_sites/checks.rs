@@ -24,6 +24,7 @@ impl SimWorld {
             return;
         }
         self.check_records();
+        self.kill_after_activation();
         if let Command::Holder { node, step: HolderStep::Report { report, .. } } = command
             && !report.activations.is_empty()
             && let Some(episode) = self.raft.ledger.episodes().last()
@@ -32,6 +33,7 @@ impl SimWorld {
             let (activations, episodes) = self.two_sites.activations.entry(*node).or_default();
             if episodes.insert(episode.number) {
                 self.event_counts.count("activation adopted");
+                self.two_sites.last_activator = Some(*node);
             }
             if episodes.len() > *activations {
                 self.record_violation(format!("an activation by node {node} counts twice"));

@@ -13,13 +13,15 @@ mod tampering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use leasehold_core::grantor::AutonomyRecord;
-use leasehold_core::id::NodeId;
+use leasehold_core::id::{CheckoutId, NodeId};
 use leasehold_core::ledger::command::{AllocationAction, Command};
-use leasehold_core::ledger::{HolderStep, HomeSetting, Placement, UNLIMITED_AUTONOMY_MS};
+use leasehold_core::ledger::{HolderStep, HomeSetting, Placement, SetState, UNLIMITED_AUTONOMY_MS};
 
 use crate::clock::{MS, SECOND, TrueTime};
 use crate::entitlements::parse;
-use crate::event::{MachineIndex, ProcessIndex, SimEvent};
+use crate::event::{
+    EngineEnvelope, EngineIndex, MachineIndex, ProcessIndex, RpcId, SimEngineRequest, SimEvent,
+};
 use crate::fault::{FaultTarget, MembershipFault, SimFault};
 use crate::plan::{FaultProfile, PROFILE_PERIOD};
 use crate::world::SimWorld;
@@ -37,6 +39,10 @@ pub(crate) struct TwoSiteOracle {
     activations: BTreeMap<NodeId, (usize, BTreeSet<u64>)>,
     /// When each machine last kept units for the calls of an earlier process.
     waited_at: BTreeMap<MachineIndex, TrueTime>,
+    /// The newest renewal of each checkout, and its sender.
+    renewals: BTreeMap<CheckoutId, (EngineIndex, SimEngineRequest)>,
+    /// The node whose activation the ledger has adopted last, until the backup set is on standby.
+    last_activator: Option<NodeId>,
 }
 
 pub(crate) fn has_tenants(seed: u64) -> bool {
@@ -189,15 +195,54 @@ impl SimWorld {
         {
             return;
         }
-        let is_hand_over =
-            actions.iter().any(|action| matches!(action, AllocationAction::HandOver { .. }));
-        if let Some(process) = self.process_of(*node)
-            && self.rng.chance_per_mille(if is_hand_over { 200 } else { 3 })
+        let handed_over = actions.iter().find_map(|action| match action {
+            AllocationAction::HandOver { checkout, .. } => Some(checkout),
+            _ => None,
+        });
+        if self.rng.chance_per_mille(if handed_over.is_some() { 700 } else { 3 })
+            && let Some((machine, started_at)) = self.crash_briefly(*node)
+            && let Some((from, request)) =
+                handed_over.and_then(|checkout| self.two_sites.renewals.remove(checkout))
         {
-            let victim = FaultTarget::Machine(self.processes[process].machine);
-            let crash =
-                SimFault::Crash { victim, downtime: self.rng.below(SECOND / 2), is_proven: true };
-            self.queue.push(self.now, SimEvent::Fault(crash));
+            // An earlier attempt of the renewal, for which the engine waits no more, reaches the next process.
+            let message = EngineEnvelope { rpc_id: RpcId::MAX, request };
+            self.queue.push(
+                started_at + MAX_WRITE_TIME + MS,
+                SimEvent::AtMachine { machine, from, message },
+            );
         }
+    }
+
+    pub(crate) fn remember_renewal(&mut self, engine: EngineIndex, request: &SimEngineRequest) {
+        if self.plan.has_unlimited_sets
+            && let SimEngineRequest::Renew { receipt, .. } = request
+            && let Ok(receipt) = self.receipt_keys.open(receipt)
+        {
+            self.two_sites.renewals.insert(receipt.checkout, (engine, request.clone()));
+        }
+    }
+
+    /// Kills a node when its activation is over, so that it would report one that is still on its disk.
+    pub(crate) fn kill_after_activation(&mut self) {
+        let backup = self.raft.ledger.sets().get(&parse("backup"));
+        if self.plan.profile != FaultProfile::SingleFault
+            && backup.is_some_and(|set| set.state == SetState::Standby)
+            && let Some(node) = self.two_sites.last_activator.take()
+        {
+            self.crash_briefly(node);
+        }
+    }
+
+    /// Returns where and when the next process starts.
+    fn crash_briefly(&mut self, node: NodeId) -> Option<(MachineIndex, TrueTime)> {
+        if self.is_healed {
+            return None;
+        }
+        let machine = self.processes[self.process_of(node)?].machine;
+        let downtime = self.rng.below(SECOND / 2);
+        let crash =
+            SimFault::Crash { victim: FaultTarget::Machine(machine), downtime, is_proven: true };
+        self.queue.push(self.now, SimEvent::Fault(crash));
+        Some((machine, self.now + downtime))
     }
 }
