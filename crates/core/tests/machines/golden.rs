@@ -458,7 +458,7 @@ fn history_of_level_4() -> Vec<Command> {
     commands
 }
 
-/// Leaves unlimited units that a second lease has inherited, and an adopted activation.
+/// Inherits and surrenders unlimited units. Leaves new ones, and an adopted activation.
 fn add_holder_commands(commands: &mut Vec<Command>, epoch: Epoch) {
     let ledger = replay(commands);
     let home = ledger.site_of(HOLDER).cloned().map(HomeSetting::At);
@@ -487,8 +487,17 @@ fn add_holder_commands(commands: &mut Vec<Command>, epoch: Epoch) {
         step(HolderStep::Report { epoch, seq: 0, report }),
         step(HolderStep::AnnounceStop { epoch }),
         open(HOLDER, 8, epoch.0, None),
+    ]);
+    let epoch = replay(commands).view(HOLDER).newest_epoch;
+    commands.extend([
         step(HolderStep::Surrender { epoch, used: Vec::new() }),
-        step(HolderStep::DeclareGone),
+        open(HOLDER, 8, epoch.0, None),
+    ]);
+    let epoch = replay(commands).view(HOLDER).newest_epoch;
+    let removed = ledger.nodes().find(|(_, record)| record.removed).unwrap().0;
+    commands.extend([
+        operate(HOLDER, epoch.0, 1, vec![draw(PoolId(0), 1)]),
+        Command::Holder { node: removed, step: HolderStep::DeclareGone },
     ]);
     assert!(replay(commands).holds_unlimited(HOLDER));
 }
