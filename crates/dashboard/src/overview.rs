@@ -118,7 +118,7 @@ impl ClusterOverview {
         pools.sort_by_key(|pool| &pool.feature);
         let pools_by_feature = pools.chunk_by(|left, right| left.feature == right.feature);
         let features = pools_by_feature.map(|pools| {
-            let mut feature = FeatureAvailability::from_pools(pools, &status.sites);
+            let mut feature = FeatureAvailability::from_pools(pools, &status);
             if let Some(service) = &status.isolated_service {
                 // An isolated node can't get the units of other nodes.
                 let open = pools.iter().filter(|pool| service.sets.contains(&pool.set));
@@ -316,26 +316,36 @@ impl ClusterOverview {
     }
 }
 
-fn free_units(pool: &v1::PoolStatus) -> u64 {
-    [pool.in_use, pool.held_back, pool.frozen].into_iter().fold(pool.entitled, u64::saturating_sub)
+fn free_units(pool: &v1::PoolStatus, status: &v1::StatusResponse) -> u64 {
+    let reported = [pool.in_use, pool.held_back, pool.free_at_nodes];
+    // If all connected nodes have reported, isolated ones hold the rest.
+    let isolated = if status.cluster_wide {
+        reported.into_iter().fold(pool.lent, u64::saturating_sub)
+    } else {
+        0
+    };
+    [pool.in_use, pool.held_back, pool.frozen, isolated]
+        .into_iter()
+        .fold(pool.entitled, u64::saturating_sub)
 }
 
 impl FeatureAvailability {
-    fn from_pools(pools: &[&v1::PoolStatus], sites: &[v1::SiteStatus]) -> Self {
-        let granting_sites = sites.iter().filter(|site| site.live_nodes > 0 && !site.drained);
+    fn from_pools(pools: &[&v1::PoolStatus], status: &v1::StatusResponse) -> Self {
+        let granting_sites =
+            status.sites.iter().filter(|site| site.live_nodes > 0 && !site.drained);
         // `max` is `None` at a site that may use none of the pools. Such a site is not exhausted.
         // A brief status names no sites if all pools have free units, which has the same result.
         let exhausted_sites = granting_sites.map(|site| &site.name).filter(|site| {
             let usable = pools.iter().filter(|pool| pool.usable_at.contains(site));
-            usable.map(|pool| free_units(pool)).max() == Some(0)
+            usable.map(|pool| free_units(pool, status)).max() == Some(0)
         });
         let mut availability =
             Self { exhausted_sites: exhausted_sites.cloned().collect(), ..Self::default() };
-        pools.iter().for_each(|pool| availability.add_pool(pool));
+        pools.iter().for_each(|pool| availability.add_pool(pool, free_units(pool, status)));
         availability
     }
 
-    fn add_pool(&mut self, pool: &v1::PoolStatus) {
+    fn add_pool(&mut self, pool: &v1::PoolStatus, free: u64) {
         self.in_use = self.in_use.saturating_add(pool.in_use);
         self.frozen = self.frozen.saturating_add(pool.frozen);
         self.held_back = self.held_back.saturating_add(pool.held_back);
@@ -346,7 +356,7 @@ impl FeatureAvailability {
         match (pool.withheld_reason, pool.state()) {
             (0, v1::SetState::Active) => {
                 self.entitled += pool.entitled;
-                self.free += free_units(pool);
+                self.free += free;
                 self.free_reserved = self.free_reserved.saturating_add(pool.free_reserved);
             }
             (0, _) => self.on_standby += pool.entitled,
@@ -401,7 +411,12 @@ mod tests {
     fn the_headline_is_good_only_if_calls_get_licenses_everywhere() {
         type Change = fn(&mut v1::StatusResponse);
         // A change to a healthy status, and the expected tone and end of the headline.
-        let cases: [(Change, Tone, &str); 8] = [
+        let cases: [(Change, Tone, &str); 9] = [
+            (
+                |status| (status.cluster_wide, status.pools[0].lent) = (true, 5),
+                Tone::Bad,
+                "except for cpa.",
+            ),
             (exhaust_west_set, Tone::Bad, "except for cpa at west."),
             (|_| {}, Tone::Good, "at all 2 sites."),
             (|status| status.sites[0].live_nodes = 0, Tone::Warn, "at 1 of 2 sites."),
