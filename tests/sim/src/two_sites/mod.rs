@@ -195,9 +195,9 @@ impl SimWorld {
         {
             return;
         }
-        let handed_over = actions.iter().find_map(|action| match action {
-            AllocationAction::HandOver { checkout, .. } => Some(checkout),
-            _ => None,
+        let handed_over = actions.iter().find_map(|action| {
+            let AllocationAction::HandOver { checkout, .. } = action else { return None };
+            Some(checkout)
         });
         if self.rng.chance_per_mille(if handed_over.is_some() { 700 } else { 3 })
             && let Some((machine, started_at)) = self.crash_briefly(*node)
