@@ -313,7 +313,7 @@ impl Grantor {
     pub fn on_tick(&mut self, now: Now) {
         self.review_isolation(now);
         self.end_grace_period_if_due(now);
-        self.notice_silent_leader(now.steady);
+        self.review_local_caps(now.steady);
         self.peaks.rotate_windows(now.steady);
         self.observe_standing(now);
         self.expire_checkouts(now);

@@ -2,8 +2,8 @@
 //! fill the cap, and overdraws their permits later. So N nodes together may grant N times the cap. This applies to:
 //!
 //! * a *soft* cap, while the leader or a holder of its permits is silent
-//! * a soft cap, while a resident backup set is in use. Calls change between the sites only by substitutes, so each
-//!   holds two permits until its old checkout expires.
+//! * a soft cap, while a resident backup set is in use, and for a checkout's lifetime afterwards. Calls change
+//!   between the sites by substitutes, so each holds two permits until its old checkout expires.
 //! * any cap, for the units of a resident backup set, while the leader is silent
 
 use super::reserved_parts::{PoolReach, PoolScope};
@@ -17,7 +17,11 @@ use crate::time::{Moment, Now};
 
 impl Grantor {
     /// Runs with each tick.
-    pub(crate) fn notice_silent_leader(&mut self, now: Moment) {
+    pub(crate) fn review_local_caps(&mut self, now: Moment) {
+        if self.catalog.is_resident_backup_in_use() {
+            self.permits.doubled_until = Some(self.catalog.held_until(now));
+        }
+        self.permits.doubled_until.take_if(|until| *until <= now);
         let is_silent = !self.lease.has_leader(now, self.catalog.timings());
         let was_silent = std::mem::replace(&mut self.lease.is_leader_silent, is_silent);
         if is_silent && !was_silent {
@@ -31,7 +35,7 @@ impl Grantor {
         let is_local = match right {
             GrantingRight::Leased => {
                 self.lease.is_leader_silent
-                    || self.catalog.is_resident_backup_in_use()
+                    || self.permits.doubled_until.is_some()
                     || has_silent_holder()
             }
             GrantingRight::Isolated { .. } => true,

@@ -49,6 +49,8 @@ pub(crate) struct PermitAccount {
     /// Ended calls that still count, and until when: see [`Grantor::hold_permits_if_doubtful`].
     doubtful: VecDeque<(Moment, TenantId, ReceiptLines)>,
     doubtful_units: TenantUnits,
+    /// Until then, calls that have changed sites may count at both.
+    pub(super) doubled_until: Option<Moment>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]

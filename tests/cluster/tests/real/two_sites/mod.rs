@@ -137,6 +137,7 @@ async fn fail_back(mut sites: TwoSites, mut load: Load) -> u64 {
             (Clock::Steady.now() - repair_ms) / 1_000
         );
         load.assert_denies_nobody("standby", repair_ms).await;
+        load.assert_denies_nobody("the nodes share the cap again", repair_ms).await;
     }
     let recognitions = load.finish().await;
     sites.wait_until_armed().await;
