@@ -18,7 +18,10 @@ impl Grantor {
     pub(crate) fn stale_catalog_reason(&mut self, now: Now) -> Option<DenialKind> {
         self.not_granting_reason(now).or_else(|| {
             let is_ack_overdue = self.lease.is_response_overdue(now.steady, self.catalog.timings());
-            (is_ack_overdue || self.catalog.is_outdated()).then_some(DenialKind::NotReady)
+            // The leader may refuse what this node has decided while it was isolated.
+            let ignores_drains = self.catalog.local_decisions().is_on_its_own;
+            (is_ack_overdue || ignores_drains || self.catalog.is_outdated())
+                .then_some(DenialKind::NotReady)
         })
     }
 
