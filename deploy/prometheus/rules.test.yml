@@ -607,12 +607,25 @@ tests:
         exp_samples:
           - { labels: 'ALERTS{alertname="LeaseholdCertificatesRejected",alertstate="firing",severity="warning",job="leasehold",instance="east",listener="peers",reason="wrong_authority"}', value: 1 }
 
-  - name: LeaseholdCertificateExpires within two weeks, once for each node, and not with a month left
+  - name: LeaseholdClientCertificateExpires for each role, and LeaseholdEnginesLockedOut only for engines and after the end
+    interval: 1m
+    input_series:
+      - { series: 'leasehold_client_certificate_not_after_seconds{job="leasehold",instance="east",client="ivr",role="engine"}', values: '1800x40' }
+      - { series: 'leasehold_client_certificate_not_after_seconds{job="leasehold",instance="east",client="bob",role="viewer"}', values: '1800x40' }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{alertname="LeaseholdClientCertificateExpires"}', value: 2 }]
+      - expr: count by (alertname, client) (ALERTS{alertstate="firing",severity="critical"})
+        eval_time: 32m
+        exp_samples: [{ labels: '{alertname="LeaseholdEnginesLockedOut",client="ivr"}', value: 1 }]
+
+  - name: LeaseholdCertificateExpires within 30 days, once for each node, and not with two months left
     interval: 10s
     input_series:
       - { series: 'leasehold_member_certificate_not_after_seconds{job="leasehold",instance="east",member="1",member_site="east"}', values: '259800x60' }
       - { series: 'leasehold_member_certificate_not_after_seconds{job="leasehold",instance="west",member="1",member_site="east"}', values: '259800x60' }
-      - { series: 'leasehold_member_certificate_not_after_seconds{job="leasehold",instance="east",member="2",member_site="west"}', values: '2592000x60' }
+      - { series: 'leasehold_member_certificate_not_after_seconds{job="leasehold",instance="east",member="2",member_site="west"}', values: '5184000x60' }
     alert_rule_test:
       - eval_time: 10m
         alertname: LeaseholdCertificateExpires
@@ -631,7 +644,7 @@ tests:
       # Seven hours are left.
       - { series: 'leasehold_member_certificate_not_after_seconds{job="leasehold",instance="east",member="1",member_site="east"}', values: '25200x120' }
       - { series: 'leasehold_member_certificate_warn_from_seconds{job="leasehold",instance="east",member="1",member_site="east"}', values: '3600x120' }
-      # The certificate is new, and its authority has less than two weeks left.
+      # The certificate is new, and its authority has less than 30 days left.
       - { series: 'leasehold_member_certificate_not_after_seconds{job="leasehold",instance="east",member="2",member_site="east"}', values: '86400x120' }
       - { series: 'leasehold_member_certificate_warn_from_seconds{job="leasehold",instance="east",member="2",member_site="east"}', values: '0x120' }
     promql_expr_test:

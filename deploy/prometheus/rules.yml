@@ -621,10 +621,10 @@ groups:
       - alert: LeaseholdCertificateExpires
         # Each node reports its certificates to the others. So this also tells of a node that Prometheus
         # can't read, and once for each node. A short-lived certificate counts when a quarter of its lifetime
-        # is left. Nodes of older releases lack that metric, so 14 days apply to all their certificates.
+        # is left. Nodes of older releases lack that metric, so 30 days apply to all their certificates.
         expr: >-
           min by (job, member, member_site) (leasehold_member_certificate_not_after_seconds) - time()
-          < 14 * 86400
+          < 30 * 86400
           unless min by (job, member, member_site) (leasehold_member_certificate_warn_from_seconds) > time()
         for: 5m
         labels: { severity: warning }
@@ -636,6 +636,23 @@ groups:
           description: >-
             After that, no engine and no other node can connect to it. `leasehold status` at that node names the
             file. Replace it: the node uses the new certificate within seconds.
+      - alert: LeaseholdClientCertificateExpires
+        # Nodes have this metric only for certificates that are in use and need a renewal.
+        expr: min by (job, client, role) (leasehold_client_certificate_not_after_seconds)
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/troubleshooting.md#leaseholdclientcertificateexpires
+          summary: "The certificate of {{ $labels.client }} ({{ $labels.role }}) ends at {{ $value | humanizeTimestamp }}"
+          description: Renew it. `leasehold certs list` shows which certificates are in use.
+      - alert: LeaseholdEnginesLockedOut
+        expr: min by (job, client) (leasehold_client_certificate_not_after_seconds{role=~"engine.*"}) < time()
+        for: 15s
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/troubleshooting.md#leaseholdengineslockedout
+          summary: "The engines of {{ $labels.client }} get no licenses, because their certificate has expired"
+          description: Give them a new certificate with the same name. They need no restart.
 
   # Only the leader has these metrics. A caller who is denied at a cap raises no alert, because you set that cap.
   - name: leasehold-tenants

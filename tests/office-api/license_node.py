@@ -103,12 +103,12 @@ class LicenseNode(contextlib.ExitStack):
     def command(self, *arguments):
         return run("license-node", *self.options, *arguments).stdout.strip()
 
-    def serve(self):
+    def serve(self, *arguments, **options):
         listeners = ["--listen", f"{self.host}:27500", "--office", f"{self.host}:27502"]
-        self.start(27502, "license-node", *self.options, "serve", *listeners)
+        self.start(27502, "license-node", *self.options, "serve", *listeners, *arguments, **options)
 
-    def start(self, port, program, *arguments):
-        process = self.enter_context(subprocess.Popen([PROGRAMS / program, *arguments]))
+    def start(self, port, program, *arguments, **options):
+        process = self.enter_context(subprocess.Popen([PROGRAMS / program, *arguments], **options))
         self.callback(process.kill)
 
         def is_listening():

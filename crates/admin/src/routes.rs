@@ -4,6 +4,7 @@ use leasehold_node::salvage::JOURNAL_BYTES_MAX;
 use leasehold_wire::v1::admin_server::AdminServer;
 use leasehold_wire::v1::audit_server::AuditServer;
 use leasehold_wire::v1::certification_server::CertificationServer;
+use leasehold_wire::v1::client_certificates_server::ClientCertificatesServer;
 use leasehold_wire::v1::cloud_server::CloudServer;
 use leasehold_wire::v1::dashboard_server::DashboardServer;
 use leasehold_wire::v1::diagnostics_server::DiagnosticsServer;
@@ -21,6 +22,7 @@ use crate::doctor::service::DoctorService;
 use crate::service::AdminService;
 use crate::service::audit::AuditService;
 use crate::service::certification::CertificationService;
+use crate::service::client_certificates::ClientCertificatesService;
 use crate::service::cloud::CloudService;
 use crate::service::dashboard::DashboardService;
 use crate::service::engines::EnginesService;
@@ -59,6 +61,9 @@ pub fn unguarded_routes(
         .add_service(TenantUsageServer::new(TenantUsageService { context: context.clone() }))
         .add_service(HistoryServer::new(HistoryService { context: context.clone() }))
         .add_service(CertificationServer::new(CertificationService { context: context.clone() }))
+        .add_service(ClientCertificatesServer::new(ClientCertificatesService {
+            context: context.clone(),
+        }))
         .add_service(CloudServer::new(CloudService { clock, context }))
         .add_service(DashboardServer::new(dashboard))
         .add_service(DiagnosticsServer::new(doctor))

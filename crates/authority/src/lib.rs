@@ -20,4 +20,4 @@ pub use authority::{
     KEY_MODE, LOOPBACK_HOSTS, ValidityPeriod, tls_files_of, write_new_file,
 };
 pub use node_issuer::NodeIssuer;
-pub use secret::{Authorities, RotationStep, SecretError};
+pub use secret::{Authorities, SecretError};

@@ -7,6 +7,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use leasehold_transport::{Callers, CertificateIssuer, Identity, IssuedCredentials};
+use leasehold_types::certificate::RotationState;
 
 use crate::authority::{CertificateSubject, IssuedCertificate, LOOPBACK_HOSTS, ValidityPeriod};
 use crate::secret::{Authorities, SecretError, read_secret};
@@ -22,6 +23,7 @@ pub struct NodeIssuer {
 /// A certificate, and what it was made from.
 struct Issuance {
     secret: Vec<u8>,
+    authorities: Authorities,
     at: SystemTime,
     credentials: IssuedCredentials,
 }
@@ -44,6 +46,12 @@ impl NodeIssuer {
         Self { secret_file, identity, hosts, lifetime, last: Mutex::new(None) }
     }
 
+    /// The state of the last valid secret. This reads no file.
+    pub fn rotation_state(&self, callers: Callers) -> Option<RotationState> {
+        let last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        last.as_ref()?.authorities.rotation_state(callers)
+    }
+
     fn credentials_at(&self, now: SystemTime) -> Result<IssuedCredentials, SecretError> {
         let secret = read_secret(&self.secret_file)?;
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
@@ -54,13 +62,17 @@ impl NodeIssuer {
                 return Ok(last.credentials.clone());
             }
         }
-        let credentials = self.issue(&secret, now)?;
-        *last = Some(Issuance { secret, at: now, credentials: credentials.clone() });
+        let authorities = Authorities::parse(&self.secret_file, &secret, Callers::Nodes)?;
+        let credentials = self.issue(&authorities, now)?;
+        *last = Some(Issuance { secret, authorities, at: now, credentials: credentials.clone() });
         Ok(credentials)
     }
 
-    fn issue(&self, secret: &[u8], now: SystemTime) -> Result<IssuedCredentials, SecretError> {
-        let authorities = Authorities::parse(&self.secret_file, secret, Callers::Nodes)?;
+    fn issue(
+        &self,
+        authorities: &Authorities,
+        now: SystemTime,
+    ) -> Result<IssuedCredentials, SecretError> {
         // The validity reaches as far back as ahead. So a node whose clock is wrong, in either
         // direction, stays in its cluster.
         let validity = ValidityPeriod { from: now - self.lifetime, until: now + self.lifetime };

@@ -1,7 +1,7 @@
 //! The files with a cluster's authorities: plain PEM, so that other tools can write them, too. An
 //! authority's common name says whether it is for nodes or for clients.
 //!
-//! While the nodes' authority is rotated, there are two. Both are trusted, and the first one signs.
+//! While an authority is rotated, there are two. Both are trusted, and the first one signs.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use leasehold_transport::{Callers, TlsError, parse_certificates, parse_private_keys};
+use leasehold_types::certificate::{RotationState, RotationStep};
+use leasehold_types::names::ShortText;
 use pem::{EncodeConfig, LineEnding, Pem};
 use rcgen::KeyPair;
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -25,21 +27,10 @@ pub struct Authorities {
 #[derive(Clone)]
 struct StoredAuthority {
     certifies: Callers,
+    subject: String,
     certificate: String,
     key: Option<String>,
     valid_from: SystemTime,
-}
-
-/// The steps that replace the nodes' authority. All nodes must have the result of one step before
-/// any gets that of the next.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RotationStep {
-    /// Trusts a new authority beside the old one.
-    Add,
-    /// Signs with the new one.
-    Switch,
-    /// Stops trusting the old one.
-    Retire,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -68,7 +59,7 @@ pub enum SecretError {
     Random,
 }
 
-/// Nothing renews an authority, so it outlasts the machines.
+/// A rotation reaches every node and client, so an authority outlasts the machines.
 const AUTHORITY_LIFETIME_DAYS: u32 = 30 * 365;
 /// Fits many authorities with large keys. A wrong path, such as a device, is not read whole.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -92,6 +83,12 @@ impl Authorities {
             Callers::Nodes => "cluster.secret",
             Callers::Clients => "authority.secret",
         }
+    }
+
+    /// Whether `subject` is that of a cluster's authority for `callers`, and not of a company's own CA.
+    #[must_use]
+    pub fn is_subject_for(callers: Callers, subject: &str) -> bool {
+        subject.contains(name_prefix(callers))
     }
 
     /// Reads the file that has the key for `callers`.
@@ -171,44 +168,63 @@ impl Authorities {
     /// different clusters.
     #[must_use]
     pub fn with_client_keys(&self, other: &Self) -> Option<Self> {
-        let is_same_cluster =
-            self.certificates_for(Callers::Clients) == other.certificates_for(Callers::Clients);
+        // After an interrupted step of a rotation, one file is ahead of the other.
+        let is_same_cluster = self
+            .all_for(Callers::Clients)
+            .any(|own| other.entries.iter().any(|entry| entry.certificate == own.certificate));
         let entries = self.all_for(Callers::Nodes).chain(other.all_for(Callers::Clients));
         is_same_cluster.then(|| Self { entries: entries.cloned().collect() })
     }
 
-    /// Takes one step of a rotation of the nodes' authority. A step that is repeated changes nothing.
+    /// Takes one step of a rotation of the authority for `callers`. A repeated step changes nothing.
     ///
     /// # Errors
     /// The step before it was not taken.
-    pub fn rotate(&mut self, step: RotationStep) -> Result<(), SecretError> {
-        let (mut nodes, clients): (Vec<_>, Vec<_>) =
-            self.entries.iter().cloned().partition(|entry| entry.certifies == Callers::Nodes);
+    pub fn rotate(&mut self, callers: Callers, step: RotationStep) -> Result<(), SecretError> {
+        let (mut rotated, others): (Vec<_>, Vec<_>) =
+            self.entries.iter().cloned().partition(|entry| entry.certifies == callers);
         let out_of_order = |reason| Err(SecretError::StepOutOfOrder { reason });
-        match (step, &nodes[..]) {
+        match (step, &rotated[..]) {
             (RotationStep::Add, [old]) => {
                 // The later start marks the new authority, whatever this machine's clock says.
                 let validity = ValidityPeriod::days(AUTHORITY_LIFETIME_DAYS);
                 let from = validity.from.max(old.valid_from + Duration::from_secs(1));
                 let validity = ValidityPeriod { from, ..validity };
-                nodes.push(StoredAuthority::generate(Callers::Nodes, validity)?);
+                rotated.push(StoredAuthority::generate(callers, validity)?);
             }
             (RotationStep::Add, _) => {}
             (RotationStep::Switch, [_]) => {
                 return out_of_order("there is no new authority to switch to: begin with `add`");
             }
             (RotationStep::Switch, _) => {
-                nodes.sort_by_key(|entry| std::cmp::Reverse(entry.valid_from));
+                rotated.sort_by_key(|entry| std::cmp::Reverse(entry.valid_from));
             }
             (RotationStep::Retire, [first, second, ..]) if first.valid_from < second.valid_from => {
-                return out_of_order(
-                    "nodes still sign with the old authority: `switch` comes first",
-                );
+                return out_of_order("the old authority still signs: `switch` comes first");
             }
-            (RotationStep::Retire, _) => nodes.truncate(1),
+            (RotationStep::Retire, _) => rotated.truncate(1),
         }
-        self.entries = nodes.into_iter().chain(clients).collect();
+        self.entries = rotated.into_iter().chain(others).collect();
+        self.entries.sort_by_key(|entry| entry.certifies == Callers::Clients);
         Ok(())
+    }
+
+    /// How far the newest authority for `callers` has replaced the one before.
+    #[must_use]
+    pub fn rotation_state(&self, callers: Callers) -> Option<RotationState> {
+        let (position, newest) =
+            self.all_for(callers).enumerate().max_by_key(|(_, entry)| entry.valid_from)?;
+        let step = match (position, self.all_for(callers).count()) {
+            (0, 1) => RotationStep::Retire,
+            (0, _) => RotationStep::Switch,
+            _ => RotationStep::Add,
+        };
+        let begins_s = newest.valid_from.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs();
+        Some(RotationState {
+            authority: ShortText::from_text_lossy(&newest.subject),
+            begins_s,
+            step,
+        })
     }
 
     fn all_for(&self, callers: Callers) -> impl Iterator<Item = &StoredAuthority> {
@@ -223,7 +239,13 @@ impl StoredAuthority {
         let name = format!("{} {suffix:08x}", name_prefix(certifies));
         let ca = CertificateAuthority::create(&name, validity)?;
         let key = Some(ca.key_pem());
-        Ok(Self { certifies, certificate: ca.pem(), key, valid_from: validity.from })
+        Ok(Self {
+            certifies,
+            subject: format!("CN={name}"),
+            certificate: ca.pem(),
+            key,
+            valid_from: validity.from,
+        })
     }
 
     /// `None` if the certificate is not that of a cluster's authority.
@@ -238,6 +260,7 @@ impl StoredAuthority {
         let line_feeds = EncodeConfig::new().set_line_ending(LineEnding::LF);
         Some(Self {
             certifies,
+            subject: certificate.subject().to_string(),
             certificate: pem::encode_config(&Pem::new("CERTIFICATE", der), line_feeds),
             key: key.map(KeyPair::serialize_pem),
             valid_from: certificate.validity().not_before.to_datetime().into(),
@@ -305,7 +328,7 @@ mod tests {
         let (old, _) = signer_and_trusted(&secret);
         let mut take = |step| {
             let mut authorities = parse(&secret, Callers::Nodes).unwrap();
-            authorities.rotate(step).ok()?;
+            authorities.rotate(Callers::Nodes, step).ok()?;
             secret = authorities.secret_pem(Callers::Nodes);
             let (signer, trusted) = signer_and_trusted(&secret);
             Some((signer == old, trusted))

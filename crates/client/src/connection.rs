@@ -377,6 +377,10 @@ impl Dialer {
         Arc::clone(&self.sender.engine_version)
     }
 
+    pub(crate) fn credentials(&self) -> Option<&Arc<Credentials>> {
+        self.connector.credentials()
+    }
+
     /// Prepares a connection. Nothing is sent yet.
     pub(crate) fn dial(&self, address: &str) -> Result<Connection, InvalidConfig> {
         // The scheme is `http` even with TLS, because the connector encrypts, and not tonic.

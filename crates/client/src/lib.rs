@@ -41,6 +41,7 @@
 //! The client does not stop an engine whose license has expired. The engine may finish the running
 //! phone call, and must start nothing new with that license.
 
+mod certificate_watch;
 mod check;
 mod client;
 mod config;

@@ -5,12 +5,14 @@
 //! * **Reconnecting.** An address that the cluster does not list may be a load balancer's. While no node
 //!   is up, the client tries new connections to it. The old one stays until a new one serves, because it
 //!   may still renew calls.
+//! * **Renewed certificates.** It connects with the new one, and keeps the old connection until that works.
 //! * **DNS.** It refreshes the addresses of unused nodes, too, in case DNS fails with the node in use.
 
 use leasehold_types::proof::VendorKeys;
 use leasehold_wire::v1::EngineNode;
 use tokio::task::JoinSet;
 
+use crate::certificate_watch::CertificateWatch;
 use crate::check::CheckPlan;
 use crate::config::{ClientConfig, ENDPOINTS_MAX, InvalidConfig, TlsSources};
 use crate::connection::{Connection, Dialer, SharedEngineVersion};
@@ -29,6 +31,8 @@ pub(crate) struct NodeConnections {
     nodes: Vec<KnownNode>,
     configured_count: usize,
     dialer: Dialer,
+    /// `None` if the engine has no certificate.
+    certificate: Option<CertificateWatch>,
     /// The engine's own site (data center). Empty if it is not configured.
     site: String,
     learns_nodes: bool,
@@ -44,11 +48,14 @@ struct KnownNode {
     /// The cluster has listed this address for a single node, so it is no load balancer's.
     is_one_node: bool,
     reconnected_at_ms: u64,
+    /// The connection has at least this version of the certificate files.
+    reload_count: u64,
 }
 
 pub(crate) enum NodeNews {
     Listed { by: NodeIndex, nodes: Vec<EngineNode> },
     Reconnected { node: NodeIndex, connection: Box<Connection> },
+    CertificateAccepted { node: NodeIndex, connection: Box<Connection>, reload_count: u64 },
 }
 
 impl NodeConnections {
@@ -57,16 +64,22 @@ impl NodeConnections {
         tls: Option<TlsSources>,
         vendor_keys: Option<VendorKeys>,
     ) -> Result<Self, InvalidConfig> {
+        let source = tls.as_ref().and_then(|tls| Some(tls.identity.as_ref()?.0.clone()));
         let dialer = Dialer::new(config, tls, vendor_keys)?;
+        let certificate = dialer
+            .credentials()
+            .zip(source)
+            .map(|(credentials, source)| CertificateWatch::new(credentials, &source));
         let nodes = config.endpoints.iter().map(|endpoint| {
             let connection = dialer.dial(&endpoint.address)?;
-            Ok(KnownNode { connection, is_one_node: false, reconnected_at_ms: 0 })
+            Ok(KnownNode { connection, is_one_node: false, reconnected_at_ms: 0, reload_count: 0 })
         });
         Ok(Self {
             nodes: nodes.collect::<Result<_, InvalidConfig>>()?,
             configured_count: config.endpoints.len(),
             site: config.site.clone(),
             dialer,
+            certificate,
             learns_nodes: config.learns_nodes,
             next_discovery_ms: 0,
             owes_list: None,
@@ -99,6 +112,9 @@ impl NodeConnections {
 
     /// Starts the background work that is due.
     pub(crate) fn poll(&mut self, now_ms: u64, router: &Router) {
+        if let Some(reload_count) = self.certificate.as_mut().and_then(|watch| watch.poll(now_ms)) {
+            self.present_new_certificate(reload_count, router);
+        }
         if !router.is_any_up() {
             self.reconnect_if_due(now_ms, router);
         }
@@ -144,6 +160,28 @@ impl NodeConnections {
         });
     }
 
+    fn present_new_certificate(&mut self, reload_count: u64, router: &Router) {
+        for &node in router.order() {
+            let known = &self.nodes[node];
+            if known.reload_count < reload_count
+                && let Ok(connection) = self.dialer.dial(known.connection.address())
+            {
+                let timeout_ms = self.dialer.deadlines.call_ms;
+                // A load balancer may lead to another node, which must not be worse than the present one.
+                let must_serve = router.state(node) == NodeState::Up;
+                self.requests.spawn(async move {
+                    let is_serving = connection.is_serving(timeout_ms).await.ok()?;
+                    let connection = Box::new(connection);
+                    (is_serving || !must_serve).then_some(NodeNews::CertificateAccepted {
+                        node,
+                        connection,
+                        reload_count,
+                    })
+                });
+            }
+        }
+    }
+
     /// `None` if no request is in flight.
     pub(crate) async fn next_news(&mut self) -> Option<NodeNews> {
         loop {
@@ -160,6 +198,14 @@ impl NodeConnections {
             NodeNews::Reconnected { node, connection } => {
                 self.nodes[node].connection = *connection;
                 machine.on_reconnected(now_ms, node);
+            }
+            NodeNews::CertificateAccepted { node, connection, reload_count } => {
+                let known = &mut self.nodes[node];
+                // The index may belong to another node by now.
+                if known.connection.address() == connection.address() {
+                    known.connection = *connection;
+                    known.reload_count = reload_count;
+                }
             }
             NodeNews::Listed { by, nodes } => {
                 self.owes_list = None;
@@ -201,7 +247,7 @@ impl NodeConnections {
         tracing::info!(address, site, "the client has found another node of the cluster");
         connection.refresh_addresses();
         let is_same_site = !self.site.is_empty() && *site == self.site;
-        let known = KnownNode { connection, is_one_node, reconnected_at_ms: 0 };
+        let known = KnownNode { connection, is_one_node, reconnected_at_ms: 0, reload_count: 0 };
         // Its address may not work from here.
         match self.nodes.get_mut(machine.add_node(is_same_site, NodeState::Unconfirmed)) {
             Some(forgotten) => *forgotten = known,

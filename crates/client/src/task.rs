@@ -391,6 +391,7 @@ impl ClientTask {
         match (denial, eviction) {
             (None, None) => tracing::warn!(
                 guard = key,
+                last_error = self.machine.last_failure(),
                 "the license has expired without a renewal: the client requests a new one"
             ),
             (Some(denial), Some(_)) => {

@@ -65,15 +65,12 @@ impl DashboardServer {
             }
             None => "You are not signed in.".to_owned(),
         };
-        let address = connection(head)?.address.ip();
+        let peer = connection(head)?;
         if let Some(proxy) = &self.backend.settings.identity_proxy
             && head.headers.contains_key(&proxy.header)
-            && !proxy.proxies.contains(address)
+            && let Some(reason) = proxy.distrust(peer.address.ip(), peer.identity.as_deref())
         {
-            what += &format!(
-                " The identity header was ignored, because {address} is not in \
-                 `dashboard.identity.proxies`."
-            );
+            what += &format!(" The identity header was ignored, because {reason}.");
         }
         Err(RejectionResponse::new(StatusCode::UNAUTHORIZED, "Sign in", &what, HOW_TO_SIGN_IN))
     }
@@ -83,8 +80,10 @@ impl DashboardServer {
         head: &Parts,
     ) -> Result<Option<SignedInUser>, RejectionResponse> {
         let Some(proxy) = &self.backend.settings.identity_proxy else { return Ok(None) };
-        let person =
-            proxy.identify(connection(head)?.address.ip(), &head.headers).map_err(|error| {
+        let peer = connection(head)?;
+        let person = proxy
+            .identify(peer.address.ip(), peer.identity.as_deref(), &head.headers)
+            .map_err(|error| {
                 self.reject(head, None, "SignIn", &format!("Single sign-on failed: {error}."))
             })?;
         let Some((name, role)) = person else { return Ok(None) };

@@ -464,6 +464,7 @@ fn warning_button(overview: &ClusterOverview, warning: &v1::StatusWarning) -> Op
         WarningKind::ReservationShort | WarningKind::PolicyUnconfirmed => {
             Button::link("Tenants", "/tenants")
         }
+        WarningKind::Invitation => Button::link("People", "/people"),
         WarningKind::Address | WarningKind::Dependency => diagnostics_button(),
         WarningKind::Certificate
         | WarningKind::Clock
@@ -481,6 +482,8 @@ fn warning_button(overview: &ClusterOverview, warning: &v1::StatusWarning) -> Op
         | WarningKind::NoFaultTolerance => Button::link("Sites and nodes", "/nodes"),
         WarningKind::DataLost
         | WarningKind::BackupOld
+        | WarningKind::ClientCertificate
+        | WarningKind::Rotation
         | WarningKind::Sealed
         | WarningKind::Closed
         | WarningKind::Rehearsal

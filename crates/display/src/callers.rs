@@ -6,6 +6,7 @@
 
 use leasehold_wire::v1::{self, CallCount, CallerCondition, DeniedCaller, Reason};
 
+use crate::format_list;
 use crate::{
     describe_reason, format_count, format_duration, is_intended_denial, policy_rule_name,
     reason_name,
@@ -76,6 +77,12 @@ pub fn describe_caller_window(callers: &v1::CallerStatus) -> String {
 /// The totals of the last minutes in one sentence, or why they are not known.
 #[must_use]
 pub fn describe_recent_callers(callers: &v1::CallerStatus) -> String {
+    if !callers.locked_out_clients.is_empty() {
+        let clients = format_list(&callers.locked_out_clients);
+        return format!(
+            "the engines of {clients} get no licenses, because their certificate has expired"
+        );
+    }
     if matches!(callers.condition(), CallerCondition::Unknown | CallerCondition::Unspecified) {
         return match callers.age_s {
             Some(age_s) => format!(
@@ -145,6 +152,7 @@ pub fn describe_harmed_calls(group: &v1::HarmedCalls) -> String {
             "the entitlement does not grant this at the node's site (NOT_ENTITLED)".to_owned()
         }
         Some(reason) => format!("{} ({})", describe_reason(reason), reason_name(reason)),
+        None if !group.rejection.is_empty() => group.rejection.clone(),
         None if group.has_lost_license => {
             "no renewal or check-in reached a node in time".to_owned()
         }
@@ -161,6 +169,9 @@ pub const EXHAUSTED_ADVICE: &str = "Check whether an engine holds units for long
 /// What an operator can do for a group of calls.
 #[must_use]
 pub fn harmed_calls_advice(group: &v1::HarmedCalls) -> &'static str {
+    if !group.rejection.is_empty() {
+        return "Give these engines a new certificate, unless you have revoked theirs on purpose.";
+    }
     let Some(reason) = harmed_calls_reason(group) else {
         return "Check whether the client's engines have crashed, or can't reach the nodes.";
     };
@@ -202,6 +213,9 @@ pub fn harmed_calls_advice(group: &v1::HarmedCalls) -> &'static str {
 /// The reason in a list of denials or lost calls, such as `EXHAUSTED (3 times)` or `evicted`.
 #[must_use]
 pub fn describe_last_answer(call: &v1::DeniedCheckout) -> String {
+    if !call.rejection.is_empty() {
+        return call.rejection.clone();
+    }
     let cause = match (policy_rule_name(call.rule()), call.reason(), call.caller()) {
         (Some(rule), ..) => rule.replace('_', " "),
         (None, Reason::Unspecified, DeniedCaller::LostLicense) => {

@@ -71,6 +71,7 @@ pub(crate) enum Notice {
     SpareCodeUsed { cluster: Cluster },
     ClusterReplaced { cluster: Cluster, by: Cluster },
     FlagRaised { cluster: Cluster, flag: ClusterFlag },
+    TokenExpires { name: String, expires_at: AsText<jiff::Timestamp> },
 }
 
 /// Why a known activation code enrolls no cluster.
@@ -256,7 +257,8 @@ impl fmt::Display for Notice {
             Self::ClusterReplaced { cluster, by } => {
                 format!("cluster {by} has replaced cluster {cluster}, which is retired")
             }
-            Self::FlagRaised { cluster, flag } => format!("cluster {cluster} {}", flag.meaning()),
+            Self::TokenExpires { name, expires_at } => format!("token {} expires at {expires_at}: add a new one, give it to its system, and revoke this one", quoted(name)),
+Self::FlagRaised { cluster, flag } => format!("cluster {cluster} {}", flag.meaning()),
         })
     }
 }

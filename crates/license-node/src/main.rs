@@ -42,6 +42,7 @@ mod service;
 mod sign;
 mod statement_csv;
 mod store;
+mod system_roots;
 mod text;
 mod vault;
 mod written_sets;
@@ -147,6 +148,16 @@ fn report_error(error: &anyhow::Error, stderr: &mut impl Write) -> ExitCode {
 /// Runs the command, and returns the exit code.
 fn run(arguments: &Arguments, out: &mut impl Write) -> anyhow::Result<ExitCode> {
     let Arguments { folder, command } = arguments;
+    let target = if let Command::Setup(SetupCommand::Move { to }) = command {
+        Some(to.as_str())
+    } else {
+        None
+    };
+    if store::location::Location::any_has_own_roots(&folder.dir, folder.database.as_deref(), target)
+    {
+        system_roots::hide()
+            .context("the program can't restart itself, which sslrootcert needs")?;
+    }
     match command {
         Command::Serve(options) => {
             let runtime = build_runtime()?;

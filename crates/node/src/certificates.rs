@@ -6,16 +6,20 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use leasehold_actor::{Backoff, BoxError, CancellationToken, ShutdownStage};
 use leasehold_authority::NodeIssuer;
 use leasehold_core::id::NodeId;
+use leasehold_core::id::ShortText;
+use leasehold_transport::ClientRegistry;
+use leasehold_transport::unix_now_s;
 use leasehold_transport::{
     Callers, CertificateIssuer, Connector, CredentialPaths, Credentials, Identity, ListenerKind,
     TlsError,
 };
 use leasehold_types::certificate::CertificateExpiry;
+use leasehold_types::client_certificate::AccessReport;
 
 use crate::config::{ListenerConfig, NodeConfig, TlsConfig, host_of};
 use crate::dependencies::{Dependencies, Dependency};
@@ -35,6 +39,8 @@ pub struct Certificates {
     issuer: Option<Arc<NodeIssuer>>,
     /// Where copies of the revocation lists are kept. `None`: nothing is written.
     data_dir: Option<PathBuf>,
+    accepts_anonymous_engines: bool,
+    ignored_settings: Vec<ShortText>,
 }
 
 impl Certificates {
@@ -48,7 +54,17 @@ impl Certificates {
     #[must_use]
     pub fn read_only(config: &NodeConfig) -> Self {
         let issuer = own_issuer(config).map(Arc::new);
-        Self { node: Some(config.node.id()), issuer, ..Self::default() }
+        Self {
+            node: Some(config.node.id()),
+            issuer,
+            accepts_anonymous_engines: !config.engines.requires_client_certificate(),
+            ignored_settings: config
+                .ignored_settings()
+                .iter()
+                .map(|text| ShortText::from_text_lossy(text))
+                .collect(),
+            ..Self::default()
+        }
     }
 
     /// Opens a listener's certificate, or returns the entry that already has it.
@@ -103,9 +119,37 @@ impl Certificates {
     /// about next.
     pub fn earliest_expiries(&self) -> (u64, Option<CertificateExpiry>) {
         let expiries = || self.expiries().flat_map(|(_, chain)| chain);
-        let now_s = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
+        let now_s = unix_now_s();
         let earliest_s = expiries().map(|expiry| expiry.ends_s).min().unwrap_or(0);
         (earliest_s, CertificateExpiry::most_urgent(expiries(), now_s))
+    }
+
+    /// Who may connect to this node, and whose certificate needs attention.
+    #[must_use]
+    pub fn access_report(&self, clients: &ClientRegistry) -> AccessReport {
+        /// The report travels with each heartbeat.
+        const CERTIFICATES_MAX: usize = 10;
+        /// Longer than the status shows lost calls.
+        const RECENT_REJECTION_S: u64 = 900;
+        let now_s = unix_now_s();
+        let mut certificates = clients.list();
+        certificates.retain(|seen| {
+            let is_recent = now_s.saturating_sub(seen.last_use_s) < RECENT_REJECTION_S;
+            seen.needs_renewal() || (is_recent && seen.rejected_from_s.is_some())
+        });
+        certificates.sort_by_key(|seen| {
+            let has_clients = seen.connections > 0 || seen.locks_out(now_s);
+            (!seen.needs_renewal(), !has_clients, !seen.is_for_engines(), seen.expiry.ends_s)
+        });
+        certificates.truncate(CERTIFICATES_MAX);
+        let rotation_state = |callers| self.issuer.as_ref()?.rotation_state(callers);
+        AccessReport {
+            certificates,
+            accepts_anonymous_engines: self.accepts_anonymous_engines,
+            ignored_settings: self.ignored_settings.clone(),
+            node_authority: rotation_state(Callers::Nodes),
+            client_authority: rotation_state(Callers::Clients),
+        }
     }
 
     /// Whether engines connect with TLS. Without it, no engine has a name.

@@ -29,6 +29,7 @@ pub mod announcer;
 pub mod bootstrap;
 pub mod calendar;
 pub mod certificates;
+pub mod client_certificates;
 pub mod config;
 pub mod dependencies;
 pub mod fanout;

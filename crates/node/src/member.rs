@@ -15,6 +15,7 @@ use leasehold_core::ledger::cloud::DAY_MS;
 use leasehold_core::ledger::command::Announcement;
 use leasehold_core::time::{Moment, Timings};
 use leasehold_storage::MembershipStore;
+use leasehold_transport::ClientRegistry;
 use leasehold_transport::Pseudonyms;
 use leasehold_vendor_client::RejectedProxyCredentials;
 use leasehold_wire::internal::v1::desk_server::DeskServer;
@@ -62,6 +63,7 @@ pub struct MemberParts {
     pub formation: Option<Formation>,
     /// How the listeners hide the names and addresses of engines. `None`: they don't.
     pub pseudonyms: Option<Pseudonyms>,
+    pub clients: ClientRegistry,
 }
 
 /// The handles of a member's parts; cheap to clone.
@@ -101,6 +103,7 @@ impl Member {
             directory,
             formation,
             pseudonyms,
+            clients,
         } = parts;
         let node = identity.config.node;
         // `lost_checkout_ttl_ms` is set only if this node was restored from a backup.
@@ -128,6 +131,7 @@ impl Member {
             peers: Peers::new(consensus.clone(), dialer.clone()),
             removal_signal: RemovalSignal::default(),
             pseudonyms,
+            clients,
             observations: Observations::new(identity.config.site.clone(), Moment(clock.now())),
             calendar,
             formation,

@@ -16,6 +16,7 @@ use leasehold_core::id::{ShortText, SiteName};
 use leasehold_core::time::Moment;
 use leasehold_transport::RejectedClient;
 use leasehold_types::certificate::CertificateExpiry;
+use leasehold_types::client_certificate::AccessReport;
 use leasehold_types::exchange::BuildVersion;
 use leasehold_types::limits::ENGINE_VERSIONS_MAX;
 
@@ -40,6 +41,7 @@ struct ObservationsInner {
     wrong_addresses: Mutex<Vec<ShortText>>,
     disk_sync_us: Mutex<Option<u64>>,
     rejected_engines: Mutex<Vec<RejectedEngines>>,
+    access: Mutex<AccessReport>,
     served_before_seal: OnceLock<Range<u64>>,
 }
 
@@ -56,6 +58,7 @@ impl Observations {
                 wrong_addresses: Mutex::default(),
                 disk_sync_us: Mutex::default(),
                 rejected_engines: Mutex::default(),
+                access: Mutex::default(),
                 served_before_seal: OnceLock::new(),
             }),
             dependencies: Dependencies::default(),
@@ -112,6 +115,15 @@ impl Observations {
         *self.inner.certificates.lock().unwrap_or_else(PoisonError::into_inner) = expiries;
     }
 
+    pub fn set_access(&self, access: AccessReport) {
+        *self.inner.access.lock().unwrap_or_else(PoisonError::into_inner) = access;
+    }
+
+    #[must_use]
+    pub fn access(&self) -> AccessReport {
+        self.inner.access.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
     pub(crate) fn set_wrong_addresses(&self, wrong: Vec<ShortText>) {
         *self.inner.wrong_addresses.lock().unwrap_or_else(PoisonError::into_inner) = wrong;
     }
@@ -158,6 +170,7 @@ impl Observations {
             *self.inner.disk_sync_us.lock().unwrap_or_else(PoisonError::into_inner);
         let rejected = self.inner.rejected_engines.lock().unwrap_or_else(PoisonError::into_inner);
         report.rejected_engines.clone_from(&rejected);
+        *report.access = self.access();
         report.failing_dependencies = self.dependencies.report();
     }
 

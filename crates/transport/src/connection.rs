@@ -11,6 +11,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use leasehold_types::client_certificate::CertificateId;
 use leasehold_types::names::ClientId;
 use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
@@ -19,10 +20,13 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep};
 use tokio_rustls::TlsStream;
 
+use crate::certificates::registry::CertificateUse;
+use crate::connector::verified::VerifiedStream;
 use crate::listener::ConnectionPermit;
 use crate::listener::connection_state::ConnectionState;
 use crate::listener::server::{ServerTls, TlsServerSettings};
 use crate::{CertificateHolder, Identity, Pseudonyms};
+use crate::{ListenerKind, Role, certificate_id};
 
 /// A stream of bytes over TCP.
 #[derive(Debug)]
@@ -30,6 +34,7 @@ pub enum Socket {
     Plain(TcpStream),
     /// Boxed, so that plain streams, of which tests have many, don't also take a kilobyte each.
     Tls(Box<TlsStream<TcpStream>>),
+    OutgoingTls(Box<VerifiedStream>),
 }
 
 /// A connection that its listener has accepted.
@@ -51,16 +56,32 @@ pub(crate) struct ClientVerification {
     tls: Arc<ServerTls>,
     /// The settings with which the certificate was last verified.
     verified_with: Arc<TlsServerSettings>,
+    certificate_use: Option<CertificateUse>,
 }
 
 impl ClientVerification {
     /// Takes the settings of the current files.
     pub(crate) fn new(tls: &Arc<ServerTls>) -> Self {
-        Self { tls: Arc::clone(tls), verified_with: tls.current() }
+        Self { tls: Arc::clone(tls), verified_with: tls.current(), certificate_use: None }
     }
 
-    pub(crate) fn may_be_admin(&self, chain: &[CertificateDer<'_>]) -> bool {
-        self.verified_with.may_be_admin(chain)
+    /// Records the chain of an accepted client, and takes from `identity` what a CA with name constraints
+    /// may not grant: the admin role, and the name of the dashboard's identity proxy.
+    pub(crate) fn accept(&mut self, chain: &[CertificateDer<'_>], identity: &mut Identity) {
+        self.certificate_use = self.verified_with.begin_use(chain);
+        let is_dashboard = self.tls.kind() == ListenerKind::Dashboard;
+        if (is_dashboard || identity.has_any_role(&[Role::Admin]))
+            && !self.verified_with.may_be_admin(chain)
+        {
+            identity.roles.remove(&Role::Admin);
+            if is_dashboard {
+                identity.name = None;
+            }
+        }
+    }
+
+    pub(crate) fn record_rejected(&self, chain: &[CertificateDer<'_>]) {
+        self.verified_with.record_rejected(chain);
     }
 
     /// Stores a client's certificate chain, so that it can be verified again later.
@@ -119,7 +140,13 @@ impl ClientCertificate {
         self.tls.current().trusts_issuer(&self.chain)
     }
 
-    /// Whether the listener's revocation file lists a certificate of the chain.
+    #[must_use]
+    pub fn id(&self) -> Option<CertificateId> {
+        certificate_id(self.chain.first()?)
+    }
+
+    /// Whether an operator has revoked the certificate, or the listener's revocation file lists one of
+    /// its chain.
     #[must_use]
     pub fn is_revoked(&self) -> bool {
         self.tls.current().is_revoked(&self.chain)
@@ -175,6 +202,9 @@ impl Connection {
     /// have changed since the last time.
     fn is_trusted(&mut self) -> bool {
         let Some(verification) = &mut self.verification else { return true };
+        if verification.certificate_use.as_ref().is_some_and(CertificateUse::is_revoked) {
+            return false;
+        }
         let current = verification.tls.current();
         if Arc::ptr_eq(&current, &verification.verified_with) {
             return true;
@@ -228,12 +258,13 @@ impl Socket {
     pub(crate) fn peer_certificates(&self) -> &[CertificateDer<'static>] {
         match self {
             Self::Plain(_) => &[],
+            Self::OutgoingTls(stream) => stream.peer_certificates(),
             Self::Tls(stream) => stream.get_ref().1.peer_certificates().unwrap_or_default(),
         }
     }
 }
 
-/// Evaluates `$call` with `$stream` bound to the pinned stream of either variant of [`Socket`].
+/// Evaluates `$call` with `$stream` bound to the pinned stream of any variant of [`Socket`].
 macro_rules! on_inner {
     ($self:ident, $stream:ident => $call:expr) => {
         match $self.get_mut() {
@@ -243,6 +274,10 @@ macro_rules! on_inner {
             }
             Socket::Tls($stream) => {
                 let $stream = Pin::new($stream.as_mut());
+                $call
+            }
+            Socket::OutgoingTls($stream) => {
+                let $stream = Pin::new($stream.if_still_trusted()?);
                 $call
             }
         }
@@ -280,6 +315,7 @@ impl AsyncWrite for Socket {
         match self {
             Socket::Plain(stream) => stream.is_write_vectored(),
             Socket::Tls(stream) => stream.is_write_vectored(),
+            Socket::OutgoingTls(stream) => stream.is_write_vectored(),
         }
     }
 

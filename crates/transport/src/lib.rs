@@ -33,11 +33,14 @@ mod reverse_proxy;
 use std::sync::Arc;
 
 pub use certificates::credentials::{Credentials, ReloadableConfig};
+pub use certificates::expiry::unix_now_s;
 pub use certificates::files::{CredentialPaths, TlsError, TlsFiles, validate_revocation_file};
+pub use certificates::fingerprint::certificate_id;
 pub use certificates::holder::CertificateHolder;
 pub use certificates::identity::{Identity, MalformedCertificate, Role};
 pub use certificates::issuer::{Callers, CertificateIssuer, IssuedCredentials};
 pub use certificates::pem::{parse_certificates, parse_private_keys};
+pub use certificates::registry::ClientRegistry;
 pub use certificates::source::{PemSource, explain_tilde, redacted};
 pub use connection::{ClientCertificate, Connection, PeerInfo, Socket};
 pub use connector::diagnosis::{TlsFault, UnverifiedCertificate};

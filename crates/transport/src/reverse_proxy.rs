@@ -11,6 +11,7 @@ use hyper::header::HeaderName;
 use leasehold_types::names::ShortText;
 use serde::{Deserialize, Deserializer};
 
+use crate::Identity;
 use crate::Role;
 
 /// The addresses of proxies.
@@ -33,9 +34,12 @@ pub struct AddressRange {
 #[serde(deny_unknown_fields)]
 pub struct IdentityProxy {
     pub proxies: TrustedProxies,
+    /// The name in the proxy's certificate. A client with any other certificate is not the proxy.
+    #[serde(default)]
+    pub certificate_name: Option<String>,
     #[serde(deserialize_with = "parse_header_name")]
     pub header: HeaderName,
-    /// Has the person's groups, separated by commas.
+    /// Has the person's groups, separated by commas without a space.
     #[serde(default, deserialize_with = "parse_header_name")]
     pub groups_header: Option<HeaderName>,
     #[serde(default)]
@@ -106,6 +110,34 @@ impl TrustedProxies {
 }
 
 impl IdentityProxy {
+    /// Why the headers of a client don't count. `None` if it is the proxy.
+    #[must_use]
+    pub fn distrust(&self, peer: IpAddr, certificate: Option<&Identity>) -> Option<String> {
+        if !self.proxies.contains(peer) {
+            return Some(format!("{peer} is not in `dashboard.identity.proxies`"));
+        }
+        let is_proxy = match &self.certificate_name {
+            Some(name) => certificate.is_some_and(|holder| holder.name.as_ref() == Some(name)),
+            None => certificate.is_none(),
+        };
+        (!is_proxy).then(|| {
+            "`dashboard.identity.certificate_name` does not name the client's certificate"
+                .to_owned()
+        })
+    }
+
+    /// The entries of all roles.
+    pub fn entries(&self) -> impl Iterator<Item = &String> + Clone {
+        self.admins.iter().chain(&self.operators).chain(&self.viewers)
+    }
+
+    /// The entries for groups that the header can't tell from several groups, such as LDAP names.
+    pub fn ambiguous_entries(&self) -> impl Iterator<Item = &String> {
+        self.entries().filter(|entry| {
+            entry.strip_prefix("group:").is_some_and(|group| split_groups(group).len() > 1)
+        })
+    }
+
     /// Returns the name and the highest role of the person, or `None` if the proxy has named none.
     ///
     /// # Errors
@@ -113,8 +145,12 @@ impl IdentityProxy {
     pub fn identify(
         &self,
         peer: IpAddr,
+        certificate: Option<&Identity>,
         headers: &HeaderMap,
     ) -> Result<Option<(String, Role)>, ProxyHeaderError> {
+        if self.distrust(peer, certificate).is_some() {
+            return Ok(None);
+        }
         let name = self.proxies.header(peer, headers, &self.header)?;
         let Some(name) = name.filter(|name| !name.trim().is_empty()) else { return Ok(None) };
         let audited_name: String = ShortText::from_text_lossy(&name).into();
@@ -126,7 +162,7 @@ impl IdentityProxy {
             None => String::new(),
         };
         let is_match = |entry: &String| match entry.strip_prefix("group:") {
-            Some(group) => !group.is_empty() && groups.split(',').any(|own| own.trim() == group),
+            Some(group) => !group.is_empty() && split_groups(&groups).contains(&group),
             None => entry == "*" || entry.eq_ignore_ascii_case(&name),
         };
         let lists = [
@@ -179,6 +215,21 @@ impl fmt::Display for AddressRange {
         let (_, length) = bits_and_length(self.address);
         write!(f, "{}/{}", self.address, length - self.host_bits)
     }
+}
+
+/// Proxies join groups with a bare comma, and quote nothing. So a comma beside a space, as in
+/// `Lunch, noc`, or after a backslash belongs to a group's name.
+fn split_groups(header: &str) -> Vec<&str> {
+    let mut groups = Vec::new();
+    let mut start = 0;
+    for (comma, _) in header.match_indices(',') {
+        if !header[..comma].ends_with([' ', '\\']) && !header[comma + 1..].starts_with(' ') {
+            groups.push(&header[start..comma]);
+            start = comma + 1;
+        }
+    }
+    groups.push(&header[start..]);
+    groups
 }
 
 fn bits_and_length(address: IpAddr) -> (u128, u32) {

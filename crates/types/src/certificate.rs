@@ -9,6 +9,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::names::ShortText;
 use crate::names::{ClusterId, NodeId};
 
 /// What the certificate of the node at the other end says. A connection without TLS has no
@@ -60,6 +61,40 @@ impl PeerCertificate {
     }
 }
 
+/// The steps that replace an authority. All nodes must have the result of one step before any gets
+/// that of the next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RotationStep {
+    /// Trusts a new authority beside the old one.
+    Add,
+    /// Signs with the new one.
+    Switch,
+    /// Stops trusting the old one.
+    Retire,
+}
+
+/// The newest authority of one kind in a cluster's secret, and how far it has replaced the one before.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RotationState {
+    pub authority: ShortText,
+    /// Unix time. A newer authority always begins later.
+    pub begins_s: u64,
+    /// Also `Retire` if there never was another authority.
+    pub step: RotationStep,
+}
+
+impl RotationStep {
+    /// The name in `leasehold certs rotate`.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Add => "add",
+            Self::Switch => "switch",
+            Self::Retire => "retire",
+        }
+    }
+}
+
 /// When a certificate expires, and when the warning about that begins. Both are Unix times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CertificateExpiry {
@@ -69,7 +104,7 @@ pub struct CertificateExpiry {
 
 /// The warning begins at most this long before the expiry. That leaves people enough time to get a
 /// new certificate.
-const WARNING_MAX_S: u64 = 14 * 86_400;
+const WARNING_MAX_S: u64 = 30 * 86_400;
 /// The warning covers at most the last quarter of a certificate's lifetime. step-ca and
 /// cert-manager renew when a third is left, so if only a quarter is left, their renewal has failed.
 const WARNING_LIFETIME_DIVISOR: u64 = 4;

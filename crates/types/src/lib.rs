@@ -8,6 +8,7 @@
 //! | [`limits`] | size limits of requests, documents and queues |
 //! | [`sdk_contract`] | what every SDK does, and nodes rely on |
 //! | [`certificate`] | what the certificate of a node must say, and when to warn of its expiry |
+//! | [`client_certificate`] | what a node remembers of its clients' certificates |
 //! | [`file_text`] | text files and paths as people write them |
 //! | [`date`] | calendar dates, as used in contracts |
 //! | [`entitlement`] | the vendor-signed document that says what a cluster may grant |
@@ -21,6 +22,7 @@
 
 mod as_text;
 pub mod certificate;
+pub mod client_certificate;
 pub mod date;
 pub mod dsse;
 pub mod entitlement;

@@ -156,8 +156,13 @@ dashboard:
     type: ClusterIP
     annotations: {}
 
-# Both need the Prometheus Operator. `labels` are those by which your Prometheus selects such objects.
 monitoring:
+  # Metrics name tenants and engines. With this Secret of the type kubernetes.io/tls, they need a client certificate,
+  # and the ServiceMonitor shows the one in it. Probes stay open. To make it:
+  #   leasehold certs issue viewer=prometheus --authority authority.secret --out .
+  #   kubectl create secret tls leasehold-prometheus --cert prometheus.pem --key prometheus-key.pem
+  certificateSecret: ""
+  # The next two need the Prometheus Operator. `labels` are those by which your Prometheus selects such objects.
   serviceMonitor:
     enabled: false
     interval: 10s

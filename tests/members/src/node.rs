@@ -430,9 +430,9 @@ impl MemberProcess {
                 Box::pin(ready(()))
             }),
         };
-        let directory = directory.clone();
-        let parts = MemberParts {
+        let (member, tasks) = Member::new(MemberParts {
             pseudonyms: None,
+            clients: Default::default(),
             purpose: Purpose::Production,
             peer,
             identity,
@@ -442,8 +442,8 @@ impl MemberProcess {
             dialer,
             directory: Arc::new(tokio::sync::Mutex::new(metadata_writer)),
             formation: section.map(|section| Formation::new(&section.members, &[vendor_key()])),
-        };
-        let (member, tasks) = Member::new(parts);
+        });
+        let directory = directory.clone();
         let stop = CancellationToken::new();
         tokio::spawn(tasks.proposals.run(stop.clone()));
         tokio::spawn(tasks.allocator.run(stop.clone()));

@@ -246,6 +246,7 @@ impl SimWorld {
                 | Command::RecordConfiguration { .. }
                 | Command::ConfirmStopped { .. }
                 | Command::RecordBackup
+                | Command::RevokeCertificate { .. }
                 | Command::Holder { .. }
                 | Command::RecordMemberChange { .. }
                 | Command::SetTimings { .. }

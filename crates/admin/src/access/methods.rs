@@ -32,6 +32,8 @@ const REQUIRED_ROLES: &[(&str, Role)] = &[
     ("/leasehold.v1.Admin/RaiseLevel", Admin),
     ("/leasehold.v1.Audit/ListAudit", Viewer),
     ("/leasehold.v1.Certification/InstallClusterCertificate", Admin),
+    ("/leasehold.v1.ClientCertificates/ListCertificates", Viewer),
+    ("/leasehold.v1.ClientCertificates/RevokeCertificate", Admin),
     // The `Cloud` service manages the cluster's connection to the vendor.
     ("/leasehold.v1.Cloud/Enrol", Admin),
     ("/leasehold.v1.Cloud/CloudStatus", Viewer),
@@ -80,10 +82,11 @@ const REQUIRED_ROLES: &[(&str, Role)] = &[
 ];
 
 /// The gRPC services of the operators' API.
-pub const ADMIN_SERVICES: [&str; 14] = [
+pub const ADMIN_SERVICES: [&str; 15] = [
     "leasehold.v1.Admin",
     "leasehold.v1.Audit",
     "leasehold.v1.Certification",
+    "leasehold.v1.ClientCertificates",
     "leasehold.v1.Cloud",
     "leasehold.v1.Dashboard",
     "leasehold.v1.Diagnostics",

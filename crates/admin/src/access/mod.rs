@@ -104,6 +104,13 @@ where
                 return inner.call(Request::from_parts(parts, Body::new(Full::new(message)))).await;
             }
             let audit_guard = access.begin_audit(path, role, &parts.extensions, &message);
+            // A revoked client's connection stays open for a few seconds.
+            let peer = parts.extensions.get::<PeerInfo>();
+            if peer.and_then(|peer| peer.certificate.as_ref()).is_some_and(|own| own.is_revoked()) {
+                let status = Status::permission_denied("your certificate was revoked");
+                audit_guard.finish(Some(&status));
+                return Ok(status.into_http());
+            }
             if role.is_none_or(|role| role < required) {
                 let status = permission_denied(path, role, required);
                 audit_guard.finish(Some(&status));

@@ -17,10 +17,13 @@ mod tests;
 use std::time::Duration;
 
 use axum::Router;
+use axum::extract::Request;
 use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use leasehold_transport::PeerInfo;
 use leasehold_transport::{Listener, serve_http};
 pub use readiness::{
     NEW_CHECKOUTS_CHECK, RESPONSIVE_CHECK, Readiness, ReadinessCheck, SITE_OPEN_CHECK,
@@ -34,6 +37,8 @@ use tokio_util::sync::CancellationToken;
 pub struct HttpState {
     pub telemetry: Telemetry,
     pub readiness: Readiness,
+    /// If true, a client without a certificate gets no metrics, and only the verdict of each probe.
+    pub requires_certificate: bool,
 }
 
 /// Serves the endpoints until `stop`, then lets the requests in flight finish.
@@ -59,14 +64,44 @@ const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 fn router(state: HttpState) -> Router {
     let scrapes = ScrapeCoalescer::default();
     Router::new()
-        .route("/metrics", get(move |state| metrics(state, scrapes)))
         .route("/livez", get(livez))
         .route("/readyz", get(readyz))
+        .layer(from_fn_with_state(state.clone(), hide_details))
+        .route("/metrics", get(move |state, request| metrics(state, request, scrapes)))
         .fallback(not_found)
         .with_state(state)
 }
 
-async fn metrics(State(state): State<HttpState>, scrapes: ScrapeCoalescer) -> Response {
+impl HttpState {
+    fn may_read(&self, request: &Request) -> bool {
+        !self.requires_certificate
+            || request.extensions().get::<PeerInfo>().is_some_and(|peer| peer.identity.is_some())
+    }
+}
+
+/// The details of a probe name operators, their reasons, and files.
+async fn hide_details(State(state): State<HttpState>, request: Request, next: Next) -> Response {
+    let may_read = state.may_read(&request);
+    let response = next.run(request).await;
+    match response.status() {
+        _ if may_read => response,
+        StatusCode::OK => "ok\n".into_response(),
+        status => (status, "failed: the reason needs a client certificate\n").into_response(),
+    }
+}
+
+async fn metrics(
+    State(state): State<HttpState>,
+    request: Request,
+    scrapes: ScrapeCoalescer,
+) -> Response {
+    if !state.may_read(&request) {
+        return (
+            StatusCode::FORBIDDEN,
+            "metrics need a client certificate, such as one with the role viewer\n",
+        )
+            .into_response();
+    }
     let content_type = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
     (content_type, scrapes.get_or_render(|| state.telemetry.render()).await).into_response()
 }

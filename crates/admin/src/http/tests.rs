@@ -22,7 +22,11 @@ struct TestHttpServer {
 /// Starts a server with the checks `leader` and `storage`, which both fail at first.
 fn start() -> TestHttpServer {
     let readiness = Readiness::requiring(&["leader", "storage"]);
-    let state = HttpState { telemetry: test_telemetry().clone(), readiness: readiness.clone() };
+    let state = HttpState {
+        telemetry: test_telemetry().clone(),
+        readiness: readiness.clone(),
+        requires_certificate: false,
+    };
     let address = "127.0.0.1:0".parse().expect("an address");
     let listener = Listener::bind(
         ListenerKind::Http,

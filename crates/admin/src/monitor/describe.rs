@@ -222,6 +222,10 @@ fn leases_and_pools() {
         "Time since this node applied the member's last heartbeat."
     );
     describe_gauge!(
+        "leasehold_client_certificate_not_after_seconds",
+        "The expiry of each client certificate in use that needs a renewal, as Unix time."
+    );
+    describe_gauge!(
         "leasehold_member_certificate_not_after_seconds",
         "The earliest expiry among a node's certificates, as Unix time."
     );

@@ -250,6 +250,7 @@ impl Monitor {
             let now = time.steady;
             publish::raft(raft_status, context.node, leader);
             publish::grantor(grantor, now);
+            publish::client_certificates(context.observations.access().certificates);
             pools.publish(&grantor.report, &mut state.peaks, now);
             callers.publish(&mut state.caller_totals);
             state.oldest_checkouts.publish(now);
@@ -290,6 +291,7 @@ impl Monitor {
     fn update_observations(&self) {
         let observations = &self.context.observations;
         observations.set_certificates(self.certificates.earliest_expiries());
+        observations.set_access(self.certificates.access_report(&self.context.clients));
         observations.set_disk_sync(self.context.consensus.sync_latency_p90());
         observations.set_rejected_engines(self.rejected_engines.list());
     }

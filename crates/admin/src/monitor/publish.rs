@@ -20,6 +20,8 @@ use leasehold_core::time::Moment;
 use leasehold_core::usage::peaks::PeakTracker;
 use leasehold_node::peers::NodeReports;
 use leasehold_node::purpose::Purpose;
+use leasehold_transport::unix_now_s;
+use leasehold_types::client_certificate::SeenCertificate;
 use metrics::{counter, gauge};
 
 use crate::service::isolation::{IsolatedNode, stranded_units};
@@ -318,6 +320,20 @@ pub(super) fn certificates(ledger: &Ledger, reports: &NodeReports) {
             gauge!("leasehold_member_certificate_warn_from_seconds", &labels)
                 .set(to_gauge(most_urgent.warn_from_s));
         }
+    }
+}
+
+/// Publishes the client certificates that end soon, or whose end has locked running clients out.
+pub(super) fn client_certificates(mut certificates: Vec<SeenCertificate>) {
+    let now_s = unix_now_s();
+    certificates
+        .retain(|seen| seen.locks_out(now_s) || (seen.needs_renewal() && !seen.has_expired(now_s)));
+    // Of several with one name, the first to end is set last.
+    certificates.sort_by_key(|seen| std::cmp::Reverse(seen.expiry.ends_s));
+    for seen in certificates {
+        let labels = [("client", seen.name.to_string()), ("role", seen.roles.to_string())];
+        gauge!("leasehold_client_certificate_not_after_seconds", &labels)
+            .set(to_gauge(seen.expiry.ends_s));
     }
 }
 

@@ -140,5 +140,6 @@ fn wire_harmed(group: &HarmedCalls) -> v1::HarmedCalls {
         client: group.client.to_string(),
         count: group.count,
         last_unix_s: group.last_s.cast_signed(),
+        rejection: String::new(),
     }
 }

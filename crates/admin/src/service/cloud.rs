@@ -138,7 +138,7 @@ impl Cloud for CloudService {
             }
         });
         Ok(Response::new(v1::SampleReportResponse {
-            report: report.into(),
+            report: Report::mask_code(report).into(),
             is_under_way: is_in_flight,
         }))
     }

@@ -83,9 +83,14 @@ impl Engines for EnginesService {
     ) -> Result<Response<v1::ListDenialsResponse>, Status> {
         let request = request.into_inner();
         self.require_known_tenant(&request.tenant)?;
-        let responses =
-            self.context.survey(|node| self.context.fetch_denials(node, &request)).await;
+        let (responses, sources) = tokio::join!(
+            self.context.survey(|node| self.context.fetch_denials(node, &request)),
+            StatusSources::gather(&self.context, &self.context.clock)
+        );
         let mut merged = denials::merge_responses(responses, &request);
+        self.context
+            .consensus
+            .read(|replica| sources.access_reports(&replica.ledger).add_to_denials(&mut merged));
         let health = self.context.history.caller_health();
         mark_uncertain_lists(&mut merged, health.as_ref(), cluster_time_s(&self.context));
         Ok(Response::new(merged))
@@ -101,7 +106,15 @@ impl Engines for EnginesService {
         let merged = self.context.consensus.read(|replica| {
             let pools = sources.pool_statuses(&replica.ledger);
             let live = sources.live_reports(&replica.ledger);
-            dry_run::merge_responses(responses, &request, &replica.ledger, &pools, &live.reports)
+            let mut merged = dry_run::merge_responses(
+                responses,
+                &request,
+                &replica.ledger,
+                &pools,
+                &live.reports,
+            )?;
+            sources.access_reports(&replica.ledger).add_to_dry_run(&request.client, &mut merged);
+            Ok(merged)
         });
         merged.map(Response::new)
     }

@@ -15,7 +15,7 @@ use leasehold_core::ledger::cloud::ContactState;
 use leasehold_core::ledger::{ExpiryKind, Ledger};
 use leasehold_wire::v1;
 
-use crate::service::status;
+use crate::service::sets;
 use crate::service::warnings::{missing_units, unplaced_successors};
 
 /// Compares the ledger before and after an entitlement is installed.
@@ -33,8 +33,8 @@ pub(crate) fn build_preview(before: &Ledger, after: &Ledger) -> v1::PreviewEntit
     warnings.extend(no_contact_warning(after));
     v1::PreviewEntitlementResponse {
         serial: after.entitlement_serial().unwrap_or(0),
-        before: status::wire_sets(before),
-        after: status::wire_sets(after),
+        before: sets::wire_sets(before),
+        after: sets::wire_sets(after),
         warnings,
     }
 }

@@ -20,6 +20,7 @@ use leasehold_core::ledger::{
 use leasehold_core::time::Timings;
 use leasehold_core::usage::journal::DroppedSegments;
 use leasehold_display::format_count;
+use leasehold_types::client_certificate::CertificateId;
 use leasehold_wire::v1;
 
 use crate::service::clocks::describe_skew;
@@ -136,6 +137,7 @@ fn kind_and_text(kind: &EventKind) -> KindAndText {
         }
         EventKind::PolicySet { revision, tenants } => policy_set(*revision, *tenants),
         EventKind::EvictionOrdered { calls } => eviction_ordered(calls.as_str()),
+        EventKind::CertificateRevoked { id, holder } => certificate_revoked(*id, holder.as_str()),
         EventKind::SetPlaced { set } => set_placed(set),
         EventKind::BackupStateChanged { set, state, causes } => {
             backup_state_changed(set, *state, causes)
@@ -154,6 +156,10 @@ fn policy_set(revision: u64, tenants: u64) -> KindAndText {
         format!("policy revision {revision} is in force, with {}", format_count(tenants, "tenant"))
     };
     ("policy.set", text)
+}
+
+fn certificate_revoked(id: CertificateId, holder: &str) -> KindAndText {
+    ("certificate.revoked", format!("certificate {id} of {holder} is revoked"))
 }
 
 fn eviction_ordered(calls: &str) -> KindAndText {

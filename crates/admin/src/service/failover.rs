@@ -34,7 +34,7 @@ use crate::service::orders::{
     wait_until_applied,
 };
 use crate::service::placement::{placement_from_wire, placement_warnings, wire_override};
-use crate::service::status::wire_set_state;
+use crate::service::sets::wire_set_state;
 use crate::service::what_if;
 
 /// The longest time limit that an operator may set on a drain or on a manual activation. A failover

@@ -9,9 +9,11 @@
 //! name and reason. `was_so` in a response means that there was nothing to change. Roles are
 //! checked before a request gets here, in [`access`](crate::access).
 
+pub(crate) mod access_status;
 pub mod audit;
 pub(crate) mod callers;
 pub mod certification;
+pub(crate) mod client_certificates;
 pub(crate) mod clocks;
 pub mod cloud;
 pub mod dashboard;
@@ -30,6 +32,7 @@ mod placement;
 pub mod policy;
 mod pool_status;
 pub mod recovery;
+pub(crate) mod sets;
 pub(crate) mod status;
 pub mod tenant_usage;
 pub mod tenants;
@@ -157,7 +160,7 @@ impl Admin for AdminService {
         &self,
         _request: Request<v1::ListSetsRequest>,
     ) -> Result<Response<v1::ListSetsResponse>, Status> {
-        let mut sets = self.context.consensus.read(|replica| status::wire_sets(&replica.ledger));
+        let mut sets = self.context.consensus.read(|replica| sets::wire_sets(&replica.ledger));
         isolation::mark_activated(&mut sets, &self.context.grantor.subscribe_status().borrow());
         Ok(Response::new(v1::ListSetsResponse { sets }))
     }
@@ -216,7 +219,7 @@ impl Admin for AdminService {
                 issued: entitlement.issued.to_string(),
                 customer: entitlement.customer.clone(),
                 contact_days: entitlement.contact_days,
-                sets: status::wire_sets(ledger),
+                sets: sets::wire_sets(ledger),
             })
         });
         response.map(Response::new).ok_or_else(|| {

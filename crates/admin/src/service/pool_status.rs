@@ -10,7 +10,8 @@ use leasehold_node::peers::NodeReports;
 use leasehold_node::peers::pool_use::{ClusterPoolUse, PoolUseSums};
 use leasehold_wire::v1;
 
-use crate::service::status::{LiveReports, wire_set_kind, wire_set_state};
+use crate::service::sets::{wire_set_kind, wire_set_state};
+use crate::service::status::LiveReports;
 
 /// One for each pool of the ledger, in its order. [`add_usable_sites`] completes them.
 pub(super) fn pool_statuses(

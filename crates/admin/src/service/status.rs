@@ -16,14 +16,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use leasehold_clock::Clock;
 use leasehold_consensus::ConsensusStatus;
-use leasehold_core::entitlement::{LicenseSet, SetKind};
 use leasehold_core::grantor::GrantorStatus;
 use leasehold_core::grantor::message::{GrantorReport, RejectedEngines};
 use leasehold_core::id::{Address, NodeId};
 use leasehold_core::ledger::command::Announcement;
-use leasehold_core::ledger::{
-    Ledger, NodeRecord, Replica, SetRecord, SetState, UNLIMITED_AUTONOMY_MS,
-};
+use leasehold_core::ledger::{Ledger, NodeRecord, Replica, UNLIMITED_AUTONOMY_MS};
 use leasehold_core::time::Moment;
 use leasehold_core::usage::history::CallerHealth;
 use leasehold_node::actors::history::cluster_time_s;
@@ -37,14 +34,16 @@ use leasehold_node::peers::summed_reports::SummedReports;
 use leasehold_node::peers::{AgedReport, NodeReports};
 use leasehold_node::purpose::Purpose;
 use leasehold_storage::MembershipState;
+use leasehold_types::client_certificate::AccessReport;
 use leasehold_wire::v1::{self, WarningKind};
 
+use super::access_status::AccessReports;
 use crate::service::callers::caller_status;
 use crate::service::isolation::IsolatedNode;
 use crate::service::pool_status::{add_usable_sites, pool_statuses};
 use crate::service::timings::wire_timings;
 use crate::service::warnings::Warning;
-use crate::service::{clocks, fault_tolerance, member_warnings, placement, recovery, warnings};
+use crate::service::{clocks, fault_tolerance, member_warnings, recovery, warnings};
 
 /// How long it may take until a heartbeat is applied, on a busy machine.
 const MAX_COMMIT_MS: u64 = 500;
@@ -70,6 +69,8 @@ pub(crate) struct StatusSources {
     /// This node's failing dependencies. They are separate from `summed`, because a node without a
     /// lease has no report.
     failing_dependencies: DependencyFailures,
+    /// This node's own, for the same reason.
+    access: AccessReport,
     caller_health: Option<CallerHealth>,
     /// The cluster's time of day.
     unix_s: u64,
@@ -115,6 +116,7 @@ impl StatusSources {
             entries_behind,
             isolated_grantor,
             failing_dependencies,
+            access: context.observations.access(),
             caller_health: context.history.caller_health(),
             unix_s: cluster_time_s(context),
         }
@@ -125,6 +127,15 @@ impl StatusSources {
         // The ledger may have applied an entry since `gather` checked this.
         live.is_complete &= self.summed.fits(ledger, self.node);
         live
+    }
+
+    pub(crate) fn access_reports(&self, ledger: &Ledger) -> AccessReports<'_> {
+        let live = self.live_reports(ledger).reports.into_iter();
+        AccessReports(
+            live.map(|(node, report)| (node, &*report.access))
+                .chain([(self.node, &self.access)])
+                .collect(),
+        )
     }
 
     /// The pools without `usable_at`.
@@ -154,6 +165,7 @@ impl StatusSources {
             entries_behind,
             isolated_grantor: None,
             failing_dependencies: DependencyFailures::new(),
+            access: AccessReport::default(),
             caller_health: None,
             unix_s: 0,
         }
@@ -171,6 +183,7 @@ pub(crate) fn build_status(
         let mut status =
             status_from_replica(replica, membership_state, sources, certificates, request);
         add_autonomy(&replica.ledger, sources, &mut status);
+        sources.access_reports(&replica.ledger).add_to_status(&mut status);
         status
     });
     if let Some(lost) = consensus.lost_membership() {
@@ -290,6 +303,7 @@ fn collect_warnings(
         .chain(super::tenants::warnings::collect(ledger))
         .chain(clocks::warnings(replica, sources.now, &sources.summed.reports))
         .chain(warnings::certificates_of_others(ledger, sources.node, &sources.summed.reports))
+        .chain(sources.access_reports(ledger).warnings(ledger))
         .chain(warnings::failing_dependencies(sources.node, &sources.failing_dependencies))
         .chain(warnings::dependencies_of_others(sources.node, &live.reports))
         .chain(warnings::wrong_addresses(&live.reports))
@@ -484,62 +498,6 @@ fn site_statuses(ledger: &Ledger, nodes: &[v1::NodeStatus]) -> Vec<v1::SiteStatu
         }
     }
     sites.into_values().collect()
-}
-
-pub(crate) fn wire_set_state(set: Option<&SetRecord>) -> v1::SetState {
-    match set.map(|set| set.state) {
-        None => v1::SetState::Unspecified,
-        Some(SetState::Active) => v1::SetState::Active,
-        Some(SetState::Standby) => v1::SetState::Standby,
-        Some(SetState::Draining) => v1::SetState::Draining,
-    }
-}
-
-/// The license sets of the installed entitlement (the vendor's license document), each with its
-/// state and its placement (the operators' settings for where it is granted).
-pub(crate) fn wire_sets(ledger: &Ledger) -> Vec<v1::LicenseSet> {
-    let Some(installed) = ledger.installed_entitlement() else { return Vec::new() };
-    installed.entitlement.sets.iter().map(|set| wire_set(ledger, set)).collect()
-}
-
-fn wire_set(ledger: &Ledger, set: &LicenseSet) -> v1::LicenseSet {
-    let record = ledger.sets().get(&set.name);
-    let (placed_by, placement) = placement::wire_set_placement(ledger, &set.name);
-    let features = set
-        .features
-        .iter()
-        .map(|entry| v1::SetFeature { feature: entry.feature.to_string(), units: entry.units });
-    v1::LicenseSet {
-        name: set.name.to_string(),
-        kind: wire_set_kind(set.kind).into(),
-        state: wire_set_state(record).into(),
-        home: record
-            .and_then(|record| record.home.as_ref())
-            .map(ToString::to_string)
-            .unwrap_or_default(),
-        covers: record.iter().flat_map(|record| &record.covers).map(ToString::to_string).collect(),
-        away: placement::wire_away(record).into(),
-        keep: record.map_or(0, |record| record.keep),
-        autonomy_ms: record.map_or(0, |record| record.autonomy_ms),
-        serve_at: record
-            .iter()
-            .flat_map(|record| &record.serves_sites)
-            .map(ToString::to_string)
-            .collect(),
-        placed: placed_by,
-        placement,
-        contract_start: set.starts.to_string(),
-        contract_end: set.contract_end.to_string(),
-        maintenance_until: set.maintenance_until.to_string(),
-        features: features.collect(),
-    }
-}
-
-pub(crate) fn wire_set_kind(kind: SetKind) -> v1::SetKind {
-    match kind {
-        SetKind::Production => v1::SetKind::Production,
-        SetKind::Backup => v1::SetKind::Backup,
-    }
 }
 
 #[cfg(test)]

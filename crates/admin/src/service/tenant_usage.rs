@@ -14,7 +14,7 @@ use leasehold_wire::v1;
 use tonic::{Request, Response, Status};
 
 use super::engines::require_known_names;
-use super::status::wire_set_kind;
+use super::sets::wire_set_kind;
 use super::usage::{DayRange, by_counter_name};
 
 #[derive(Clone)]

@@ -26,7 +26,7 @@ use leasehold_wire::v1::usage_server::Usage;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use crate::service::status::wire_set_kind;
+use crate::service::sets::wire_set_kind;
 
 /// How long the totals wait for spooled reports. The command line waits 10 s for the answer.
 const SPOOL_TIMEOUT: Duration = Duration::from_secs(5);

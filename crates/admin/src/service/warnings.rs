@@ -10,7 +10,6 @@
 //! list of the cluster's license sets.
 
 use std::collections::BTreeMap;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use leasehold_core::analysis::served_elsewhere;
 use leasehold_core::analysis::shortfall::{Shortfall, shortfalls};
@@ -25,6 +24,7 @@ use leasehold_node::address_check::address_advice;
 use leasehold_node::certificates::Certificates;
 use leasehold_node::dependencies::{self, DependencyFailures};
 use leasehold_node::peers::NodeReports;
+use leasehold_transport::unix_now_s;
 use leasehold_types::certificate::CertificateExpiry;
 use leasehold_wire::v1::{self, WarningKind, WarningSeverity};
 
@@ -49,7 +49,7 @@ impl Warning {
         Self::new(kind, text).critical_if(true)
     }
 
-    fn critical_if(mut self, is_critical: bool) -> Self {
+    pub(super) fn critical_if(mut self, is_critical: bool) -> Self {
         if is_critical {
             self.0.set_severity(WarningSeverity::Critical);
         }
@@ -102,7 +102,7 @@ pub(crate) fn collect(
     warnings.extend(contact_warning(ledger));
     warnings.extend(override_warnings(ledger));
     for (file, chain) in certificates.expiries() {
-        if let Some((expires, has_expired)) = describe_upcoming_expiry(chain, now_s()) {
+        if let Some((expires, has_expired)) = describe_upcoming_expiry(chain, unix_now_s()) {
             let file = file.display();
             let text = format!("{file}, or what issued it, {expires}: renew it");
             let warning = Warning::new(WarningKind::Certificate, text);
@@ -125,7 +125,7 @@ pub(crate) fn certificates_of_others(
     });
     let warnings = others.filter_map(|(node, aged)| {
         let (expires, has_expired) =
-            describe_upcoming_expiry(aged.report.certificate_to_renew(), now_s())?;
+            describe_upcoming_expiry(aged.report.certificate_to_renew(), unix_now_s())?;
         let text =
             format!("a certificate of node {node}, or what issued it, {expires}: renew it there");
         Some(Warning::new(WarningKind::Certificate, text).critical_if(has_expired).about(*node))
@@ -136,7 +136,7 @@ pub(crate) fn certificates_of_others(
 /// Says when the most urgent of these certificates expires, such as `expires on 2026-12-31`, if
 /// that is soon. Within a day of the expiry, it also says the time. The second value is whether the
 /// certificate has expired.
-fn describe_upcoming_expiry(
+pub(super) fn describe_upcoming_expiry(
     expiries: impl IntoIterator<Item = CertificateExpiry>,
     now_s: u64,
 ) -> Option<(String, bool)> {
@@ -154,10 +154,6 @@ fn describe_upcoming_expiry(
     let has_expired = ends_s < now_s;
     let verb = if has_expired { "has expired" } else { "expires" };
     Some((format!("{verb}{on_date}{}", at_time.unwrap_or_default()), has_expired))
-}
-
-fn now_s() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
 /// Warnings about the dependencies, such as DNS, that fail at `node`.

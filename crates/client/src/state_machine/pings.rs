@@ -64,8 +64,11 @@ impl ClientMachine {
 
     /// The error for a request that has found no node to ask.
     pub(super) fn describe_outage(&self) -> String {
-        let mut nodes = self.router.order().iter();
-        let failure = nodes.find_map(|node| self.links[*node].last_failure.clone());
-        failure.unwrap_or_else(|| "no license server has answered a ping".to_owned())
+        self.last_failure().unwrap_or("no license server has answered a ping").to_owned()
+    }
+
+    /// Why the first node that fails does so.
+    pub(crate) fn last_failure(&self) -> Option<&str> {
+        self.router.order().iter().find_map(|node| self.links[*node].last_failure.as_deref())
     }
 }

@@ -17,6 +17,7 @@
 use std::collections::BTreeMap;
 
 use leasehold_types::certificate::CertificateExpiry;
+use leasehold_types::client_certificate::AccessReport;
 use serde::{Deserialize, Serialize};
 
 use super::AutonomyRecord;
@@ -224,6 +225,9 @@ pub struct GrantorReport {
     pub policy: PolicyReport,
     #[serde(default, skip_serializing_if = "is_default")]
     pub autonomy: AutonomyReport,
+    /// The node adds this.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub access: Box<AccessReport>,
 }
 
 /// What a node reports about tenants. It has its default without a policy.
@@ -288,6 +292,7 @@ impl GrantorReport {
             rejected_engines: self.rejected_engines.clone(),
             failing_dependencies: self.failing_dependencies.clone(),
             guest_checkouts: self.guest_checkouts.clone(),
+            access: self.access.clone(),
             ..*self
         }
     }

@@ -13,6 +13,7 @@
 //! but never change existing ones. For that reason, `serde(rename)` gives some items a stored name
 //! that differs from their name in the code.
 
+use leasehold_types::client_certificate::CertificateId;
 use leasehold_types::exchange::ReportedHost;
 use serde::{Deserialize, Serialize};
 
@@ -209,6 +210,8 @@ pub enum Command {
     RecordBackup,
     /// A command about units with an unlimited autonomy.
     Holder { node: NodeId, step: HolderStep },
+    /// All nodes reject this client certificate from now on. `holder` is for the event log.
+    RevokeCertificate { id: CertificateId, holder: ShortText },
 }
 
 impl Command {

@@ -72,6 +72,7 @@ impl Command {
                 (4, Node(*node), false)
             }
             Self::ConfirmStopped { .. } | Self::RecordBackup => (4, AnyNode, false),
+            Self::RevokeCertificate { .. } => (4, AnyNode, true),
             Self::AggregateUsage { node, segment } => (segment.level(), Node(*node), false),
             Self::CountReports { node, reports } => {
                 let has_tenants = reports.iter().any(|report| !report.by_tenant.is_empty());

@@ -40,6 +40,7 @@ mod units;
 mod view;
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use cloud::VendorState;
 use command::{
@@ -47,6 +48,7 @@ use command::{
     OperatorOrder,
 };
 pub use invariant::{InvariantViolation, check_transition};
+use leasehold_types::client_certificate::CertificateId;
 use leases::autonomy::PendingAutonomyReductions;
 pub use leases::members::MEMBER_RECORDS_LEVEL;
 use leases::receipt_keys::StoredReceiptKeys;
@@ -67,6 +69,7 @@ pub use record::months::UsageByMonth;
 use record::outages::OutageLog;
 pub use record::outages::{OUTAGES_LEVEL, RecordedOutage, ServiceOutage};
 pub use record::report_dedup::ReportDeduplicator;
+pub use record::revocations::REVOCATIONS_LEVEL;
 pub use record::sign_ins;
 use record::sign_ins::SignInTable;
 pub use record::usage::{AggregatedUsage, SeriesUsageTotals};
@@ -163,6 +166,8 @@ pub struct Ledger {
     tenants: TenantState,
     #[serde(default, skip_serializing_if = "is_default")]
     holders: BTreeMap<NodeId, leases::unlimited::HolderRecord>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    revoked_certificates: BTreeSet<CertificateId>,
 }
 
 /// A node that was admitted to the cluster. A removed node stays in the ledger, so that its id is
@@ -359,6 +364,7 @@ impl Ledger {
             }
             Command::ConfirmStopped { node, epoch } => self.confirm_stopped(*node, *epoch),
             Command::RecordBackup => self.record_backup(),
+            Command::RevokeCertificate { id, holder } => self.revoke_certificate(*id, holder)?,
             Command::Holder { node, step } => self.apply_holder_step(*node, step)?,
             Command::SetTimings { after, timings } => self.set_timings(*after, *timings)?,
             Command::FinishTimingsChange { change } => self.finish_timings_change(*change),

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cloud::command::CloudRefusal;
 use super::record::level::Level;
+use super::record::revocations::REVOCATIONS_MAX;
 use super::record::sign_ins::SignInRefusal;
 use super::sites::placement::PlacementError;
 use super::tenants::TenantRefusal;
@@ -228,4 +229,8 @@ pub enum CommandRefusal {
     Tenants(TenantRefusal),
     #[error("node {node} may still get a lease: fence or remove it first")]
     NotFenced { node: NodeId },
+    #[error(
+        "the cluster has {REVOCATIONS_MAX} revoked certificates: put further ones into a revocation file"
+    )]
+    TooManyRevocations,
 }

@@ -44,6 +44,7 @@ use leasehold_core::usage::journal::DroppedSegments;
 use leasehold_core::usage::{
     CounterValues, EngineReport, Segment, Series, TenantUsage, UsageCounter, UsageCounts,
 };
+use leasehold_types::client_certificate::CertificateId;
 use leasehold_types::exchange::{ActivationCode, PublicKey};
 use leasehold_types::proof::{ClusterCertificate, ProofKey};
 use serde::Serialize;
@@ -455,6 +456,8 @@ fn history_of_level_4() -> Vec<Command> {
     commands.push(operate(HOLDER, epoch.0, 1, actions));
     commands.extend(member_records(epoch));
     add_holder_commands(&mut commands, epoch);
+    let holder = "alice (admin)".parse().unwrap();
+    commands.push(by_operator(Command::RevokeCertificate { id: CertificateId(7), holder }));
     commands
 }
 

@@ -202,6 +202,7 @@ fn full_report() -> GrantorReport {
             times: 18,
         }],
         failing_dependencies: [(text("resolver"), text("timeout"))].into(),
+        access: Default::default(),
         policy: Default::default(),
     }
 }

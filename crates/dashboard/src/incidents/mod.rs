@@ -109,6 +109,9 @@ pub(crate) fn warning_subject(
         }
         WarningKind::Address
         | WarningKind::BackupOld
+        | WarningKind::ClientCertificate
+        | WarningKind::Invitation
+        | WarningKind::Rotation
         | WarningKind::Certificate
         | WarningKind::Configuration
         | WarningKind::LeaseContested

@@ -109,7 +109,18 @@ fn site_verdict(dry_run: &v1::SiteOutlook) -> Concern {
         );
     }
     if dry_run.granted {
-        return Concern::new(Tone::Good, format!("At {site}, the checkout is granted."), "");
+        return Concern::new(
+            Tone::Good,
+            format!("At {site}, the checkout is granted."),
+            to_sentence(&dry_run.rejection),
+        );
+    }
+    if dry_run.reason() == v1::Reason::Unspecified && !dry_run.rejection.is_empty() {
+        return Concern::new(
+            Tone::Bad,
+            format!("At {site}, {}.", dry_run.rejection),
+            "Give them a new one.",
+        );
     }
     let name = reason_name(dry_run.reason());
     let meaning = describe_dry_run_denial(dry_run);

@@ -144,7 +144,10 @@ impl EmbeddedNode {
     pub(super) fn engines_transport(&self) -> anyhow::Result<Transport> {
         let kind = ListenerKind::Engines;
         let mut certificates = Certificates::read_only(&self.config);
-        Ok(self.config.engines.transport(kind, |tls| certificates.open(kind, tls))?)
+        Ok(self
+            .config
+            .engines
+            .transport(kind, Default::default(), |tls| certificates.open(kind, tls))?)
     }
 
     pub(super) async fn stop(self) {

@@ -23,6 +23,7 @@ use leasehold_wire::internal::v1::own_backup_client::OwnBackupClient;
 use leasehold_wire::v1::admin_client::AdminClient;
 use leasehold_wire::v1::audit_client::AuditClient;
 use leasehold_wire::v1::certification_client::CertificationClient;
+use leasehold_wire::v1::client_certificates_client::ClientCertificatesClient;
 use leasehold_wire::v1::cloud_client::CloudClient;
 use leasehold_wire::v1::dashboard_client::DashboardClient;
 use leasehold_wire::v1::diagnostics_client::DiagnosticsClient;
@@ -39,6 +40,7 @@ use tonic::{Code, Response, Status};
 
 use super::Failure;
 use super::backup::MAX_BACKUP_BYTES;
+use super::certs::warn_of_own_expiry;
 use super::development_probe::{Api, require_development_node};
 use super::fallback_connector::{
     CONNECT_ATTEMPT_TIMEOUT, FallbackConnector, LastTriedAddress, RESOLVER_TIMEOUT,
@@ -115,6 +117,8 @@ const MAX_HISTORY_BYTES: usize = 32 << 20;
 const MAX_TENANT_USAGE_BYTES: usize = 128 << 20;
 /// Fits the dry run of a policy that changes and exceeds all caps, with a margin.
 const MAX_POLICY_RESPONSE_BYTES: usize = 32 << 20;
+/// Fits the lists of 100 nodes that have no certificate in common.
+const MAX_CERTIFICATES_BYTES: usize = 256 << 20;
 /// Fits a run of diagnostics in a cluster of 100 nodes with the longest addresses, with a margin.
 const MAX_DIAGNOSTICS_BYTES: usize = 16 << 20;
 /// The timeout for bootstrapping a cluster. Its first node waits up to 15 s for an election.
@@ -155,6 +159,7 @@ impl AdminOptions {
             revoked: None,
         };
         let connector = Connector::tls("admin client", files).map_err(anyhow::Error::from)?;
+        connector.credentials().into_iter().for_each(|own| warn_of_own_expiry(own));
         AdminTarget::new(admin, connector)
     }
 
@@ -280,6 +285,11 @@ impl AdminTarget {
     #[must_use]
     pub(super) fn own_backup(&self) -> OwnBackupClient<Channel> {
         OwnBackupClient::new(self.channel.clone()).max_decoding_message_size(MAX_BACKUP_BYTES)
+    }
+
+    pub(super) fn client_certificates(&self) -> ClientCertificatesClient<Channel> {
+        ClientCertificatesClient::new(self.channel.clone())
+            .max_decoding_message_size(MAX_CERTIFICATES_BYTES)
     }
 
     pub(super) fn certification(&self) -> CertificationClient<Channel> {

@@ -62,6 +62,9 @@ struct CauseRow {
     caller: &'static str,
     /// `null`: no request reached a node.
     reason: Option<String>,
+    /// `certificate expired` or `certificate revoked`, if that kept the client from reaching a node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rejection: Option<String>,
     /// `null`: not known, or several.
     feature: Option<String>,
     client: Option<String>,
@@ -125,6 +128,7 @@ impl From<v1::HarmedCalls> for CauseRow {
         Self {
             caller: if group.has_lost_license { "lost_license" } else { "went_without" },
             reason: harmed_calls_reason(&group).map(reason_name),
+            rejection: non_empty(group.rejection),
             feature: non_empty(group.feature),
             client: non_empty(group.client),
             count: group.count,

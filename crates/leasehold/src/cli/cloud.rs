@@ -280,7 +280,7 @@ async fn print_sample_report(options: &SampleOptions, output: Output) -> Result<
         serde_json::from_str(&report).context("the report is no JSON")?;
     output.print(&value, |value| {
         let state = if sample.is_under_way {
-            "This report is in progress. The vendor gets exactly the bytes of `--raw`."
+            "This report is in progress. The vendor gets exactly the bytes of `--raw`, except that `code` is masked here."
         } else {
             "This is a preview: the report also has later usage, and a new reply_key."
         };

@@ -361,6 +361,7 @@ impl EngineOptions {
         } else {
             files.security(plain_text, "give --ca (or LEASEHOLD_CA)")?
         };
+        super::certs::warn_of_engine_expiry(&security);
         let endpoint = |address: String| Endpoint { address, site: String::new() };
         Ok(ClientConfig {
             endpoints: engines.into_iter().map(endpoint).collect(),

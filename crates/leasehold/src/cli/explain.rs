@@ -63,6 +63,9 @@ struct SiteExplanation {
     /// The rule of the policy that is the cause, such as `cap_reached`.
     #[serde(skip_serializing_if = "Option::is_none")]
     rule: Option<String>,
+    /// Which engines can't connect because of their certificate.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rejection: Option<String>,
     /// Absent without a policy.
     #[serde(skip_serializing_if = "Option::is_none")]
     tenant: Option<String>,
@@ -146,6 +149,7 @@ impl From<v1::SiteOutlook> for SiteExplanation {
             tenant_text: describe_dry_run_tenant(&dry_run),
             meaning: reason.map(|_| describe_dry_run_denial(&dry_run)),
             rule: policy_rule_name(dry_run.rule()),
+            rejection: non_empty(dry_run.rejection),
             tenant: non_empty(dry_run.tenant),
             cap: dry_run.cap.map(CapExplanation::from),
             site: dry_run.site,
@@ -204,12 +208,16 @@ impl SiteExplanation {
             _ if self.node.is_none() => {
                 "no node answers here, so engines ask other sites".to_owned()
             }
+            _ if self.granted && self.rejection.is_some() => "GRANTED, but not to all".to_owned(),
             _ if self.granted => "GRANTED".to_owned(),
             (Some(reason), Some(meaning)) => format!("{reason}: {meaning}"),
+            _ if self.rejection.is_some() => "REJECTED".to_owned(),
             (Some(_) | None, _) => "not known".to_owned(),
         };
         let mut text = format!("{}: {verdict}\n", self.site);
-        for line in [&self.tenant_text, &self.expectation_text].into_iter().flatten() {
+        for line in
+            [&self.rejection, &self.tenant_text, &self.expectation_text].into_iter().flatten()
+        {
             text += &format!("{line}\n");
         }
         if self.units_waiting > 0 {

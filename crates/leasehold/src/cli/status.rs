@@ -73,6 +73,8 @@ pub(super) struct ClusterStatus {
     removed_units_free_in_ms: Option<u64>,
     /// Problems that an operator should fix.
     warnings: Vec<String>,
+    /// The nodes that are known to grant licenses to clients without a certificate.
+    open_nodes: Vec<u64>,
     sites: Vec<SiteStatusRow>,
     nodes: Vec<NodeStatusRow>,
     pools: Vec<PoolStatusRow>,
@@ -212,6 +214,8 @@ impl ClusterStatus {
 impl From<v1::StatusResponse> for ClusterStatus {
     fn from(status: v1::StatusResponse) -> Self {
         let hex_if_present = |id: &[u8]| (!id.is_empty()).then(|| hex(id));
+        let open = status.nodes.iter().filter(|node| node.accepts_anonymous_engines);
+        let open_nodes = open.map(|node| node.node_id).collect();
         Self {
             level_held_back_by: nodes_holding_level_back(&status),
             format_level: Some(status.format_level).filter(|level| *level > 0),
@@ -234,6 +238,7 @@ impl From<v1::StatusResponse> for ClusterStatus {
             figures_age_ms: status.figures_age_ms,
             closed_for_ms: status.closed_for_ms,
             removed_units_free_in_ms: status.removed_units_free_in_ms,
+            open_nodes,
             callers: CallersOutput::from(status.callers).with_isolation(status.isolated_service),
             warnings: status.warnings,
             sites: status.sites.into_iter().map(SiteStatusRow::from).collect(),
@@ -355,12 +360,17 @@ None if status.callers.isolated.is_some() => "NONE: this node can't reach a majo
         Some(unix_ms) => format!("last backup  {} ago\n", format_duration(ms_since(unix_ms))),
         None => String::new(),
     };
+    let engines = if status.open_nodes.is_empty() || status.development {
+        ""
+    } else {
+        "engines      anybody who reaches their port may check out: see require_client_certificate\n"
+    };
     let purpose = if status.development { ", for development only" } else { "" };
     format!(
         "{}cluster      {cluster}{purpose}\n\
          leader       {leader}\n\
          entitlement  {entitlement}\n\
-         {certificate}{backup}{level}answer of    node {node} (version {version}), applied index {}\n\
+         {certificate}{engines}{backup}{level}answer of    node {node} (version {version}), applied index {}\n\
          figures      {}\n\
          {}\n{}\n{}\n{}",
         status.callers.text,

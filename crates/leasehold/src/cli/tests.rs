@@ -153,6 +153,7 @@ fn a_command_without_certificates_fails_and_names_the_option_plain_text() {
 
 fn example_callers() -> v1::CallerStatus {
     let group = |has_lost_license, reason: v1::Reason, count| v1::HarmedCalls {
+        rejection: String::new(),
         has_lost_license,
         reason: i32::from(reason).unsigned_abs(),
         feature: "asr.tier1".to_owned(),
@@ -161,6 +162,7 @@ fn example_callers() -> v1::CallerStatus {
         last_unix_s: 1_795_608_100,
     };
     v1::CallerStatus {
+        locked_out_clients: Vec::new(),
         condition: v1::CallerCondition::Failing.into(),
         window_s: 600,
         age_s: Some(2),

@@ -45,7 +45,7 @@ pub(crate) struct LicenseNodeDir {
         env = "LICENSE_NODE_DATABASE",
         hide_env_values = true
     )]
-    database: Option<String>,
+    pub(crate) database: Option<String>,
 }
 
 impl LicenseNodeDir {

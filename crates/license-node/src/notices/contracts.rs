@@ -45,7 +45,11 @@ pub(super) fn due_notices(installation: i64, sets: &[LicenseSet], today: Date) -
         let left_days = days_between(today, last_day);
         let stage = NOTICE_DAYS.into_iter().find(|stage| (0..=*stage).contains(&left_days))?;
         let key = format!("contract_ends/{installation}/{last_day}/{stage}");
-        Some(DueNotice { key, installation, notice: Notice::ContractEnds { sets, last_day } })
+        Some(DueNotice {
+            key,
+            installation: Some(installation),
+            notice: Notice::ContractEnds { sets, last_day },
+        })
     });
     due.collect()
 }

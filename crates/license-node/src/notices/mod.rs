@@ -8,15 +8,17 @@ pub(crate) mod contracts;
 pub(crate) mod delivery;
 pub(crate) mod shell;
 pub(crate) mod silence;
+pub(crate) mod tokens;
 
+use crate::calendar::now_s;
 use crate::calendar::today;
 use crate::event::Notice;
 use crate::store::{SERVER_ACTOR, VendorDatabase, events, sales};
 
-struct DueNotice {
+pub(crate) struct DueNotice {
     key: String,
-    installation: i64,
-    notice: Notice,
+    installation: Option<i64>,
+    pub(crate) notice: Notice,
 }
 
 /// Many contracts end on the same day. Between two batches of notices, reports get the write lock.
@@ -32,6 +34,8 @@ pub(crate) async fn record_due(store: &VendorDatabase) -> anyhow::Result<()> {
         due.extend(contracts::due_notices(installation, &sets, today));
     })
     .await?;
+    let all_tokens = crate::store::tokens::list(&mut snapshot).await?;
+    due.extend(all_tokens.iter().filter_map(|token| tokens::due_notice(token, now_s())));
     let mut new = Vec::new();
     for notice in due {
         if !events::exists(&mut snapshot, &notice.key).await? {
@@ -42,7 +46,7 @@ pub(crate) async fn record_due(store: &VendorDatabase) -> anyhow::Result<()> {
     for batch in new.chunks(NOTICES_PER_TRANSACTION) {
         let mut transaction = store.write(SERVER_ACTOR).await?;
         for DueNotice { key, installation, notice } in batch {
-            events::record_once(&mut transaction, key, Some(*installation), notice).await?;
+            events::record_once(&mut transaction, key, *installation, notice).await?;
         }
         transaction.commit().await?;
     }

@@ -18,6 +18,7 @@ pub(crate) const CLAIM_S: i64 = 90;
 /// Never log `line`, because it may hold a token.
 pub(crate) fn command(line: &str) -> Command {
     let mut command = Command::new("/bin/sh");
+    crate::system_roots::reveal_to(command.as_std_mut());
     command.args(["-c", line]);
     command
 }

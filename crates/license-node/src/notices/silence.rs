@@ -66,7 +66,7 @@ impl Silence {
     pub(super) fn due_notice(&self) -> Option<DueNotice> {
         let (notice, stage) = self.notice()?;
         let key = format!("silent/{}/{}/{stage}", self.cluster.id, self.cluster.last_contact_at);
-        Some(DueNotice { key, installation: self.installation.id, notice })
+        Some(DueNotice { key, installation: Some(self.installation.id), notice })
     }
 }
 

@@ -17,7 +17,7 @@ impl Office {
     /// Adds a person, or changes the role of a known one. Returns the name as it is stored.
     pub(crate) async fn save_person(&self, name: &str, role: StaffRole) -> anyhow::Result<String> {
         check_name("the person's name", name)?;
-        let name = name.to_lowercase();
+        let name = people::stored_name(name);
         // So the audit trail can't confuse a person with a token or the server.
         ensure!(
             !name.contains([' ', ':', ',']) && name != SERVER_ACTOR,

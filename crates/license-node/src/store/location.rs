@@ -8,6 +8,7 @@ use anyhow::bail;
 use rustix::fs::Access;
 
 use super::postgres::PostgresUrl;
+use super::transfer::{INTENT_TO_POSTGRES, INTENT_TO_SQLITE};
 use crate::file;
 
 const URL_FILE_BYTES_MAX: usize = 16 * 1_024;
@@ -27,6 +28,20 @@ impl Location {
             None if url_path.exists() => Self::Postgres(read_url(&url_path)?),
             None => Self::Sqlite(sqlite_path(folder)),
         })
+    }
+
+    /// Whether a database that a command may connect to has its own file of CAs. `target` is that of
+    /// a move. A URL that can't be used is reported when it is needed.
+    pub(crate) fn any_has_own_roots(
+        folder: &Path,
+        url: Option<&str>,
+        target: Option<&str>,
+    ) -> bool {
+        let of_moves =
+            [INTENT_TO_POSTGRES, INTENT_TO_SQLITE].map(|name| read_url(&folder.join(name)));
+        let mut others = of_moves.into_iter().chain(target.map(str::parse)).flatten();
+        matches!(Self::resolve(folder, url), Ok(Self::Postgres(url)) if url.has_own_roots())
+            || others.any(|url| url.has_own_roots())
     }
 }
 

@@ -41,6 +41,7 @@ pub(crate) mod location;
 mod migrations;
 pub(crate) mod people;
 mod postgres;
+mod postgres_tls;
 pub(crate) mod sales;
 pub(crate) mod search;
 pub(crate) mod serials;

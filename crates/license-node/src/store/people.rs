@@ -69,12 +69,23 @@ pub(crate) async fn list(connection: &mut Connection) -> anyhow::Result<Vec<Pers
     rows.iter().map(person_from_row).collect()
 }
 
-/// Names are stored in lower case, because identity providers differ in how they write addresses.
+/// Names are stored in lower case, because identity providers differ in how they write addresses. A sign
+/// whose lower case belongs to another letter stays, or the Kelvin sign would match `k`.
+pub(crate) fn stored_name(name: &str) -> String {
+    let is_alias = |sign: char| {
+        let lower = sign.to_lowercase().to_string();
+        lower.chars().count() == 1
+            && !lower.starts_with(sign)
+            && !lower.to_uppercase().starts_with(sign)
+    };
+    if name.chars().any(is_alias) { name.to_ascii_lowercase() } else { name.to_lowercase() }
+}
+
 pub(crate) async fn find(
     connection: &mut Connection,
     name: &str,
 ) -> anyhow::Result<Option<Person>> {
-    let query = sqlx::query("SELECT * FROM people WHERE name = $1").bind(name.to_lowercase());
+    let query = sqlx::query("SELECT * FROM people WHERE name = $1").bind(stored_name(name));
     query.fetch_optional(connection).await?.as_ref().map(person_from_row).transpose()
 }
 
@@ -143,4 +154,14 @@ fn person_from_row(row: &Row) -> anyhow::Result<Person> {
         csrf_token: row.try_get("csrf_token")?,
         added_at: row.try_get("added_at")?,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn names_ignore_case_but_a_sign_does_not_match_the_letter_that_it_resembles() {
+        assert_eq!(super::stored_name("Kim.ÄRZTE"), "kim.ärzte");
+        assert_ne!(super::stored_name("\u{212a}im"), "kim");
+        assert_ne!(super::stored_name("\u{212b}sa"), "åsa");
+    }
 }

@@ -8,6 +8,8 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
@@ -15,6 +17,7 @@ use futures::future::BoxFuture;
 use sqlx::any::{AnyConnectOptions, AnyPoolOptions, install_default_drivers};
 use sqlx::{AnyPool, ConnectOptions as _, Connection as _};
 
+use super::postgres_tls::ServerTrust;
 use super::{Connection, migrations};
 
 /// The timeouts keep a frozen server from blocking the others. The lock's number is arbitrary.
@@ -52,7 +55,11 @@ const PARAMETERS: [&str; 12] = [
 
 /// `Display`, `Debug` and the errors of parsing never show the password.
 #[derive(Clone)]
-pub(crate) struct PostgresUrl(AnyConnectOptions);
+pub(crate) struct PostgresUrl {
+    options: AnyConnectOptions,
+    /// The server has answered that it has no TLS, and `sslmode` allows that.
+    is_plain_text: Arc<AtomicBool>,
+}
 
 impl FromStr for PostgresUrl {
     type Err = anyhow::Error;
@@ -71,13 +78,13 @@ impl FromStr for PostgresUrl {
             "the database's URL may have only these parameters: {}",
             PARAMETERS.join(", ")
         );
-        Ok(Self(options))
+        Ok(Self { options, is_plain_text: Arc::default() })
     }
 }
 
 impl fmt::Display for PostgresUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut url = self.0.database_url.clone();
+        let mut url = self.options.database_url.clone();
         // This fails only for a URL that can have no password.
         let _ = url.set_password(None);
         url.set_query(None);
@@ -93,7 +100,7 @@ impl fmt::Debug for PostgresUrl {
 
 impl PostgresUrl {
     pub(super) fn with_password(&self) -> &str {
-        self.0.database_url.as_str()
+        self.options.database_url.as_str()
     }
 
     /// Brings the tables up to date. Returns false if there are none, unless it `may_create` them.
@@ -152,9 +159,38 @@ impl PostgresUrl {
     /// This doesn't use a pool, which would hide the cause of a failure behind its timeout.
     async fn connect(&self) -> anyhow::Result<Connection> {
         install_default_drivers();
-        let connect =
-            async { anyhow::Ok(tokio::time::timeout(CONNECT_TIMEOUT, self.0.connect()).await??) };
-        connect.await.with_context(|| format!("can't connect to {self}"))
+        let trust = ServerTrust::of(&self.options);
+        let connect = async || {
+            anyhow::Ok(
+                tokio::time::timeout(CONNECT_TIMEOUT, self.connect_options().connect()).await??,
+            )
+        };
+        let mut result = connect().await;
+        if trust.allows_plain_text()
+            && result
+                .as_ref()
+                .is_err_and(|error| error.to_string().contains("does not support TLS"))
+        {
+            self.is_plain_text.store(true, Ordering::Relaxed);
+            result = connect().await;
+        }
+        result
+            .map_err(|error| trust.explain(error))
+            .with_context(|| format!("can't connect to {self}"))
+    }
+
+    fn connect_options(&self) -> AnyConnectOptions {
+        let options = self.options.clone();
+        if self.is_plain_text.load(Ordering::Relaxed) {
+            options
+        } else {
+            ServerTrust::of(&options).applied_to(options)
+        }
+    }
+
+    /// Whether only the CAs of a file may be trusted.
+    pub(super) fn has_own_roots(&self) -> bool {
+        ServerTrust::of(&self.options).has_own_roots()
     }
 
     pub(super) fn pool(&self, size: u32) -> AnyPool {
@@ -165,7 +201,7 @@ impl PostgresUrl {
             .test_before_acquire(false)
             .before_acquire(|connection, _| ping(connection))
             .after_release(|connection, _| ping(connection))
-            .connect_lazy_with(self.0.clone())
+            .connect_lazy_with(self.connect_options())
     }
 }
 

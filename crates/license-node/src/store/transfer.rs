@@ -28,8 +28,8 @@ use crate::event::Activity;
 use crate::vault::Vault;
 use crate::{file, keys, text};
 
-const INTENT_TO_POSTGRES: &str = "moving-to-postgres";
-const INTENT_TO_SQLITE: &str = "moving-to-sqlite";
+pub(super) const INTENT_TO_POSTGRES: &str = "moving-to-postgres";
+pub(super) const INTENT_TO_SQLITE: &str = "moving-to-sqlite";
 
 pub(crate) struct MoveSummary {
     pub(crate) target: Location,

@@ -31,6 +31,7 @@ use leasehold_core::id::{NodeId, PoolId};
 use leasehold_core::ledger::command::{Command, CommandOutcome};
 use leasehold_core::usage::history::MinuteRecord;
 use leasehold_core::usage::journal::Journal;
+use leasehold_transport::ClientRegistry;
 use leasehold_transport::Pseudonyms;
 use leasehold_vendor_client::RejectedProxyCredentials;
 use leasehold_wire::v1;
@@ -93,6 +94,8 @@ pub struct NodeContext {
     pub(crate) calendar: Calendar,
     /// `None`: the node has no list of members.
     pub formation: Option<Formation>,
+    /// The certificates that the listeners have seen, and those that they reject.
+    pub clients: ClientRegistry,
 }
 
 impl NodeContext {

@@ -123,6 +123,7 @@ pub(crate) async fn single_member_with_idle_grantor(
     let purpose = crate::purpose::Purpose::Production;
     let parts = MemberParts {
         pseudonyms: None,
+        clients: Default::default(),
         peer,
         identity,
         purpose,

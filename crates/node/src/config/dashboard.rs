@@ -9,6 +9,7 @@ use tonic::codegen::http::Uri;
 
 use super::InvalidConfig;
 use super::listener::{ListenerSection, PlainTextOptIn, TlsConfig, parse_listen_address};
+use super::{ListenerConfig, NodeConfig};
 
 /// The section as it is written. It repeats the keys of [`ListenerSection`], because serde can't
 /// reject unknown keys in a flattened struct.
@@ -78,7 +79,7 @@ impl DashboardSection {
 }
 
 impl DashboardOptions {
-    pub(super) fn validate(&self) -> Result<(), InvalidConfig> {
+    pub(super) fn validate(&self, requires_certificate: bool) -> Result<(), InvalidConfig> {
         if let Some(label) = &self.label
             && (label.trim().is_empty()
                 || label.chars().count() > MAX_LABEL_CHARACTERS
@@ -90,8 +91,10 @@ impl DashboardOptions {
         if identity.proxies.0.is_empty() {
             return Err(InvalidConfig::NoIdentityProxy);
         }
-        let mut entries =
-            identity.admins.iter().chain(&identity.operators).chain(&identity.viewers);
+        if identity.certificate_name.is_some() && !requires_certificate {
+            return Err(InvalidConfig::ProxyCertificateNotRequired);
+        }
+        let mut entries = identity.entries();
         if entries.clone().next().is_none() {
             return Err(InvalidConfig::NoIdentityRoles);
         }
@@ -102,6 +105,30 @@ impl DashboardOptions {
             return Err(InvalidConfig::NoGroupsHeader);
         }
         Ok(())
+    }
+}
+
+impl NodeConfig {
+    /// Mistakes that give nobody a right. They don't stop a node, because it would start with them in
+    /// an earlier release, but `leasehold config check` refuses them.
+    #[must_use]
+    pub fn ignored_settings(&self) -> Vec<String> {
+        let Some(identity) = &self.dashboard_options.identity else { return Vec::new() };
+        let is_unnamed =
+            self.dashboard_requires_certificate() && identity.certificate_name.is_none();
+        let unnamed = is_unnamed.then(|| {
+            "single sign-on is off, because any viewer could pose as the proxy: set \
+             dashboard.identity.certificate_name to the name in the proxy's certificate"
+                .to_owned()
+        });
+        let ambiguous = identity.ambiguous_entries().next().map(|entry| format!(
+                "`{entry:.50}` in [dashboard.identity] never matches, because commas separate groups: let \
+                 the proxy send short names or ids"));
+        unnamed.into_iter().chain(ambiguous).collect()
+    }
+
+    pub(super) fn dashboard_requires_certificate(&self) -> bool {
+        self.dashboard.as_ref().is_some_and(ListenerConfig::requires_client_certificate)
     }
 }
 

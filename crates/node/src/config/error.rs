@@ -88,6 +88,10 @@ pub enum InvalidConfig {
     DashboardLabel { max: usize },
     #[error("dashboard.identity.proxies is empty: expected addresses, such as [\"10.0.8.5\"]")]
     NoIdentityProxy,
+    #[error(
+        "dashboard.identity.certificate_name needs require_client_certificate = true in [dashboard.tls]"
+    )]
+    ProxyCertificateNotRequired,
     #[error("[dashboard.identity] gives no roles: add admins, operators or viewers")]
     NoIdentityRoles,
     #[error(

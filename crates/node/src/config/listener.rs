@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use leasehold_transport::ClientRegistry;
 use leasehold_transport::{
     Credentials, ListenerKind, ListenerLimits, ServerTls, TlsError, TlsFiles, Transport,
 };
@@ -147,17 +148,20 @@ impl ListenerConfig {
     pub fn transport(
         &self,
         kind: ListenerKind,
+        clients: ClientRegistry,
         open: impl FnOnce(&TlsConfig) -> Result<Arc<Credentials>, TlsError>,
     ) -> Result<Transport, TlsError> {
         let Some(tls) = &self.tls else {
             return Ok(Transport::PlainText);
         };
-        ServerTls::from_credentials(kind, &open(tls)?, self.requires_client_certificate())
-            .map(Transport::Tls)
+        // Probes have no certificate, so the HTTP server checks for one at each route.
+        let is_required = self.requires_client_certificate() && kind != ListenerKind::Http;
+        ServerTls::from_credentials(kind, &open(tls)?, is_required, clients).map(Transport::Tls)
     }
 
     /// Whether the configuration requires client certificates.
-    pub(crate) fn requires_client_certificate(&self) -> bool {
+    #[must_use]
+    pub fn requires_client_certificate(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.require_client_certificate == Some(true))
     }
 

@@ -268,7 +268,7 @@ impl NodeConfig {
         }
         self.snapshots.validate()?;
         self.cloud.validate()?;
-        self.dashboard_options.validate()?;
+        self.dashboard_options.validate(self.dashboard_requires_certificate())?;
         let listeners = self.listeners();
         for (kind, listener) in &listeners {
             listener.validate(*kind)?;

@@ -164,6 +164,7 @@ fn dashboard_settings(options: &DashboardOptions) -> Vec<Setting> {
     let Some(identity) = &options.identity else { return dashboard.settings };
     let mut section = SettingsSection::new("dashboard.identity");
     section.add_required("proxies", quoted_list(&identity.proxies.0));
+    section.add("certificate_name", identity.certificate_name.as_ref().map(quoted), None);
     section.add_required("header", quoted(&identity.header));
     section.add("groups_header", identity.groups_header.as_ref().map(quoted), None);
     section.add_list("admins", &identity.admins);

@@ -140,6 +140,7 @@ fn wire_call(call: &CallRecord, tenant: String, undecided_from_ms: i64) -> v1::D
         tenant,
         rule: wire_rule(call.rule).into(),
         address: call.address.map(|address| address.to_string()).unwrap_or_default(),
+        rejection: String::new(),
     }
 }
 

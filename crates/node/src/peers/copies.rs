@@ -1,4 +1,5 @@
-//! The RPCs with which members compare their copies of the audit trail and of the history of use.
+//! The RPCs with which members compare their copies of the audit trail, of the history of use, and of
+//! what they know about client certificates.
 
 use std::time::Duration;
 
@@ -6,7 +7,8 @@ use leasehold_core::id::NodeId;
 use leasehold_wire::internal::v1 as wire;
 use leasehold_wire::v1;
 
-use super::{PeerError, Peers};
+use super::{PeerError, Peers, decode};
+use crate::client_certificates::KnownCertificates;
 
 /// The response may have the whole audit trail, which is a few megabytes.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -37,5 +39,17 @@ impl Peers {
         let build_request = |header| Ok(wire::InventoryRequest { header, ..request });
         let send = async |request| Ok(history.inventory(request).await?.into_inner());
         self.call(node, INVENTORY_TIMEOUT, build_request, send).await
+    }
+
+    pub(crate) async fn known_certificates(
+        &self,
+        node: NodeId,
+        only_revoked: bool,
+    ) -> Result<KnownCertificates, PeerError> {
+        let mut fanout = self.fanout_client(node)?;
+        let build_request = |header| Ok(wire::KnownCertificatesRequest { header, only_revoked });
+        let send =
+            async |request| decode(&fanout.known_certificates(request).await?.into_inner().payload);
+        self.call(node, EXCHANGE_TIMEOUT, build_request, send).await
     }
 }

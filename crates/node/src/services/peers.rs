@@ -27,6 +27,7 @@ use leasehold_wire::v1;
 use tonic::{Extensions, Request, Response, Status};
 
 use crate::actors::node_context::NodeContext;
+use crate::client_certificates::KnownCertificates;
 use crate::fanout::{denials, dry_run, holders, running_calls};
 use crate::peers::{decode, encode, node_reports};
 
@@ -284,6 +285,15 @@ impl Survey for PeerService {
         Ok(Response::new(wire::OutlookAnswer {
             response: Some(answer.ok_or_else(too_busy_status)?),
         }))
+    }
+
+    async fn known_certificates(
+        &self,
+        request: Request<wire::KnownCertificatesRequest>,
+    ) -> Result<Response<wire::KnownCertificatesResponse>, Status> {
+        self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let known = KnownCertificates::of(&self.context.clients, request.get_ref().only_revoked);
+        Ok(Response::new(wire::KnownCertificatesResponse { payload: encode(&known)? }))
     }
 }
 

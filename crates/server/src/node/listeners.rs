@@ -25,6 +25,7 @@ use leasehold_node::dependencies::Dependency;
 use leasehold_node::member::Member;
 use leasehold_node::services::licensing::LicensingService;
 use leasehold_node::services::peers::peer_certificate;
+use leasehold_transport::ClientRegistry;
 use leasehold_transport::{
     Connector, FairSemaphore, Listener, ListenerKind, OpenFileBudget, Pseudonyms, RecentRejections,
     validate_revocation_file,
@@ -49,6 +50,7 @@ pub(super) struct Listeners {
     settings: Vec<String>,
     /// `None`: the node shows the names and addresses of engines.
     pub(super) pseudonyms: Option<Pseudonyms>,
+    pub(super) clients: ClientRegistry,
 }
 
 impl Listeners {
@@ -67,8 +69,16 @@ impl Listeners {
         let open_files = OpenFileBudget::divide(configured_limits, RESERVED_FILE_DESCRIPTORS);
         let pseudonyms =
             config.log.suppress_sensitive_data.then(Pseudonyms::generate).transpose()?;
+        let clients = ClientRegistry::new(pseudonyms.clone());
         let mut bind = |kind, listener: &mut ListenerConfig| {
-            let transport = listener.transport(kind, |tls| certificates.open(kind, tls))?;
+            // A revocation must never cut nodes off from each other.
+            let registry = if kind == ListenerKind::Peers {
+                ClientRegistry::default()
+            } else {
+                clients.clone()
+            };
+            let transport =
+                listener.transport(kind, registry, |tls| certificates.open(kind, tls))?;
             let limits = open_files.scale_limits(listener.limits(kind));
             let bound = Listener::bind(kind, listener.listen, transport, limits)?;
             if let Some(pseudonyms) = &pseudonyms {
@@ -88,6 +98,7 @@ impl Listeners {
             .as_mut()
             .map(|dashboard| bind(ListenerKind::Dashboard, dashboard))
             .transpose()?;
+        config.ignored_settings().iter().for_each(|text| tracing::warn!("{text}"));
         let doctor = DoctorSettings::from_config(config, connector.clone());
         let settings = config.settings().iter().map(ToString::to_string).collect();
         let listeners = Self {
@@ -101,6 +112,7 @@ impl Listeners {
             doctor,
             settings,
             pseudonyms,
+            clients,
         };
         Ok((listeners, certificates, connector))
     }
@@ -170,6 +182,7 @@ impl Listeners {
         }
         let Member { context, membership, .. } = member.clone();
         stages.services.spawn("admin", |stop| async move {
+            context.learn_missed_revocations().await;
             let admin = AdminService {
                 clock,
                 context,
@@ -237,7 +250,9 @@ pub fn check_files(config: &NodeConfig) -> Result<Vec<String>, StartError> {
         certificates.open(ListenerKind::Peers, &without_bad_revocations(tls))?;
     }
     for (kind, listener) in config.listeners() {
-        listener.transport(kind, |tls| certificates.open(kind, &without_bad_revocations(tls)))?;
+        listener.transport(kind, ClientRegistry::default(), |tls| {
+            certificates.open(kind, &without_bad_revocations(tls))
+        })?;
     }
     // Clients verify the certificate against the host that the node advertises.
     for (key, address) in config.advertised_addresses_by_key() {

@@ -165,7 +165,7 @@ impl Node {
         // Binding comes before anything is written: if a port is in use, the disk stays as it is.
         let (listeners, certificates, connector) = Listeners::bind(&mut config)?;
         let dialer = Dialer::Network(connector.clone());
-        let opened = open_state(&config, &mode, dialer, listeners.pseudonyms.clone()).await?;
+        let opened = open_state(&config, &mode, dialer, &listeners).await?;
         let OpenedState { member_parts, directory, announcement } = opened;
         let clock = member_parts.clock.clone();
         let (member, mut tasks) = Member::new(member_parts);
@@ -185,7 +185,11 @@ impl Node {
         let dependencies = member.context.observations.dependencies.clone();
         certificates.spawn_watchers(&stages.edge, &dependencies);
         let readiness = watch_liveness(&stages, &member, &telemetry)?;
-        let http_state = HttpState { telemetry: telemetry.clone(), readiness: readiness.clone() };
+        let http_state = HttpState {
+            telemetry: telemetry.clone(),
+            readiness: readiness.clone(),
+            requires_certificate: config.http.requires_client_certificate(),
+        };
         let (health, health_service) = health_reporter();
         // The gRPC health must say "not serving" before the listeners accept the first probe.
         publish_not_serving(&health).await;
@@ -211,16 +215,9 @@ impl Node {
         let restored = (announcement.provenance == Provenance::Restored).then_some(process);
         let announcer = member.announcer(announcement);
         let engine_connector = certificates.engine_connector(&config.engines);
-        let address_checker =
+        let checker =
             AddressChecker::new(&config, member.context.observations.clone(), engine_connector);
-        stages.spawn_background_tasks(
-            monitor,
-            health,
-            announcer,
-            &member,
-            &config,
-            address_checker,
-        );
+        stages.spawn_background_tasks(monitor, health, announcer, &member, &config, checker);
         if let StartMode::Development(_) = mode {
             development::wait_until_ready(&member.context, &http_state.readiness, process).await;
         }

@@ -28,11 +28,11 @@ use leasehold_node::purpose::Purpose;
 use leasehold_node::random::random;
 use leasehold_node::recovery::prepare_start;
 use leasehold_storage::{DataDirectory, DirectoryOpenOptions, MembershipStore, RecoveryFlag};
-use leasehold_transport::Pseudonyms;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
 use super::clones::require_original;
+use super::listeners::Listeners;
 use super::{StartError, StartMode, StartOptions};
 
 pub(super) struct OpenedState {
@@ -47,7 +47,7 @@ pub(super) async fn open_state(
     config: &NodeConfig,
     mode: &StartMode,
     dialer: Dialer,
-    pseudonyms: Option<Pseudonyms>,
+    listeners: &Listeners,
 ) -> Result<OpenedState, StartError> {
     let node = config.node.id();
     let process = ProcessId(random()?);
@@ -92,7 +92,8 @@ pub(super) async fn open_state(
     // The configuration was checked, so the time zone exists.
     let calendar = config.node.calendar().unwrap_or_default();
     let member_parts = MemberParts {
-        pseudonyms,
+        pseudonyms: listeners.pseudonyms.clone(),
+        clients: listeners.clients.clone(),
         peer,
         identity,
         purpose,

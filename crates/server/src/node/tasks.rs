@@ -22,6 +22,7 @@ use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::actors::vendor_sync::VendorSyncTask;
 use leasehold_node::address_check::AddressChecker;
 use leasehold_node::announcer::Announcer;
+use leasehold_node::client_certificates::RegistryTask;
 use leasehold_node::config::NodeConfig;
 use leasehold_node::dependencies::Dependency;
 use leasehold_node::member::{Member, MemberTasks};
@@ -155,6 +156,8 @@ impl ShutdownStages {
         });
         self.edge.spawn_restartable("monitor", backoff, move |stop| monitor.clone().run(stop));
         self.edge.spawn("own addresses", |stop| address_checker.run(stop));
+        let registry = RegistryTask::open(member.context.clone(), &config.node.data_dir);
+        self.edge.spawn("client certificates", |stop| registry.run(stop));
         self.edge.spawn("announcer", |stop| announcer.run(stop));
         if let Some(formation) = member.formation_task(config.timings) {
             self.edge.spawn("formation", |stop| formation.run(stop));

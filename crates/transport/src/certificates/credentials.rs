@@ -6,7 +6,7 @@
 
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use leasehold_types::names::NodeId;
 use tokio_util::sync::CancellationToken;
 use x509_parser::time::ASN1Time;
 
+use super::expiry::unix_now_s;
 use crate::certificates::files::{CredentialBytes, CredentialPaths, CredentialReader, TlsError};
 use crate::certificates::issuer::{Callers, CertificateIssuer};
 use crate::certificates::material::{TlsMaterial, format_utc};
@@ -28,14 +29,16 @@ use crate::certificates::source::PemSource;
 /// After the files have changed, all of these listeners and connectors use the new files, or none
 /// does. After a partial reload, some of them would still fail when the old certificate expires.
 ///
-/// New connections use the current settings. Existing connections stay open, but a listener
-/// verifies each connected client's certificate again, against the new files.
+/// New connections use the current settings. Existing connections stay open, but the other side's
+/// certificate is verified again, against the new files.
 pub struct Credentials {
     reader: CredentialReader,
     /// If this is set, the certificate must be that of this node.
     node: Option<NodeId>,
     /// Unix time at which this process's own certificate expires.
     not_after_unix_s: AtomicI64,
+    /// How often changed files were taken into use.
+    reload_count: AtomicU64,
     expiries: ArcSwap<Vec<CertificateExpiry>>,
     /// The configurations to rebuild at a reload.
     consumers: Mutex<Vec<ConfigConsumer>>,
@@ -133,6 +136,7 @@ impl Credentials {
         reader.save_revocation_copy(&contents);
         Ok(Arc::new(Self {
             not_after_unix_s: AtomicI64::new(own_not_after_unix_s(&material)),
+            reload_count: AtomicU64::new(0),
             expiries: ArcSwap::from_pointee(material.expiries),
             reader,
             node,
@@ -240,6 +244,7 @@ impl Credentials {
         }
         self.not_after_unix_s.store(own_not_after_unix_s(&material), Ordering::Relaxed);
         self.expiries.store(Arc::new(material.expiries));
+        self.reload_count.fetch_add(1, Ordering::Release);
         self.reader.save_revocation_copy(contents);
         Ok(())
     }
@@ -314,6 +319,25 @@ impl Credentials {
                 tracing::error!(target: crate::SDK_LOG_TARGET, cause, "the old certificates stay in use: {error}");
             }
         }
+    }
+
+    /// Rises whenever changed files are taken into use.
+    #[must_use]
+    pub fn reload_count(&self) -> u64 {
+        self.reload_count.load(Ordering::Acquire)
+    }
+
+    /// What to tell the holder, if its own certificate is close to its end or past it.
+    #[must_use]
+    pub fn expiry_warning(&self) -> Option<String> {
+        let (file, _) = self.reader.paths.certificate_and_key.as_ref()?;
+        let now_s = unix_now_s();
+        let expiry = CertificateExpiry::most_urgent(self.expiries(), now_s)?;
+        let end = format_utc(ASN1Time::from_timestamp(expiry.ends_s.try_into().ok()?).ok()?);
+        let verb = if expiry.ends_s < now_s { "has expired" } else { "expires" };
+        expiry
+            .is_warning_due(now_s)
+            .then(|| format!("{}, or what issued it, {verb} on {end}: renew it", file.display()))
     }
 
     /// If this process's own certificate has expired, returns its file and when it expired.

@@ -114,6 +114,12 @@ impl Identity {
         roles.iter().any(|role| self.roles.contains(role))
     }
 
+    /// Whether the holder is an engine or a person.
+    #[must_use]
+    pub fn is_client(&self) -> bool {
+        self.roles.iter().any(|role| *role != Role::Peer)
+    }
+
     /// Returns the URIs for a certificate's SAN that express this identity.
     #[must_use]
     pub fn uris(&self) -> Vec<String> {

@@ -16,6 +16,7 @@ use rustls::server::VerifierBuilderError;
 use x509_parser::prelude::{FromDer, X509Certificate};
 use x509_parser::time::ASN1Time;
 
+use super::expiry::CaExpiries;
 use crate::certificates::ca;
 use crate::certificates::files::{CredentialBytes, CredentialPaths, TlsError};
 use crate::certificates::pem::{parse_certificates, parse_private_keys, warn_if_contains_crls};
@@ -34,6 +35,7 @@ pub(crate) struct TlsMaterial {
     pub(crate) revoked: Arc<RevocationSet>,
     /// When the certificates in the holder's chain of trust expire.
     pub(crate) expiries: Vec<CertificateExpiry>,
+    pub(crate) ca_expiries: Arc<CaExpiries>,
 }
 
 /// The certificate and key with which the holder identifies itself.
@@ -83,10 +85,24 @@ impl TlsMaterial {
         };
         // Without a certificate of its own, the holder depends only on the CAs.
         let chain = own.as_ref().map_or(&ca_certificates[..], |own| &own.chain);
-        let expiries = chain_expiries(chain, &ca_certificates);
+        let ca_expiries = Arc::new(CaExpiries::new(&ca_certificates));
+        let mut expiries = ca_expiries.of_chain(chain);
+        if contents.server_ca.is_some() {
+            // The clients' authority is not in the holder's chain.
+            expiries.extend(ca_expiries.latest());
+        }
         let files = files.clone();
         let revoked = Arc::new(revoked);
-        Ok(Self { files, roots, server_roots, ca_certificates, own, revoked, expiries })
+        Ok(Self {
+            files,
+            roots,
+            server_roots,
+            ca_certificates,
+            own,
+            revoked,
+            expiries,
+            ca_expiries,
+        })
     }
 
     /// Returns the CAs that may grant the admin role, or `None` if all of them may.
@@ -247,38 +263,4 @@ fn check_node_identity(
         None => format!("{identity}, no node"),
     };
     Err(TlsError::NotThisNode { file: file.to_owned(), holder, node })
-}
-
-/// Returns when the certificates of `chain` and their CAs expire. If several CAs have the same
-/// name, the one that expires last is used. Certificates that have expired already are ignored,
-/// because the holder does not depend on them.
-fn chain_expiries(
-    chain: &[CertificateDer<'_>],
-    trusted_cas: &[CertificateDer<'_>],
-) -> Vec<CertificateExpiry> {
-    struct UnexpiredCertificate {
-        expiry: CertificateExpiry,
-        subject: Vec<u8>,
-        issuer: Vec<u8>,
-    }
-    let now = ASN1Time::now();
-    let unix_s = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
-    let parse_unexpired = |der: &CertificateDer<'_>| {
-        let (_, certificate) = X509Certificate::from_der(der).ok()?;
-        let not_before = certificate.validity().not_before;
-        let not_after = certificate.validity().not_after;
-        (not_after >= now).then_some(UnexpiredCertificate {
-            expiry: CertificateExpiry::from_validity(unix_s(not_before), unix_s(not_after)),
-            subject: certificate.subject().as_raw().to_vec(),
-            issuer: certificate.issuer().as_raw().to_vec(),
-        })
-    };
-    let trusted_cas: Vec<_> = trusted_cas.iter().filter_map(parse_unexpired).collect();
-    let mut expiries = Vec::new();
-    for certificate in chain.iter().filter_map(parse_unexpired) {
-        expiries.push(certificate.expiry);
-        let issuers = trusted_cas.iter().filter(|ca| ca.subject == certificate.issuer);
-        expiries.extend(issuers.map(|ca| ca.expiry).max_by_key(|expiry| expiry.ends_s));
-    }
-    expiries
 }

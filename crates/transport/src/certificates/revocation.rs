@@ -10,12 +10,13 @@ use std::collections::HashSet;
 use std::path::Path;
 
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
-use sha2::{Digest, Sha256};
+
 use x509_parser::error::X509Error;
 use x509_parser::prelude::{FromDer, ReasonCode, X509Certificate};
 use x509_parser::revocation_list::CertificateRevocationList;
 use x509_parser::time::ASN1Time;
 
+use super::fingerprint::fingerprints;
 use crate::certificates::file_parser::{CredentialFileItem, is_comment, parse_items};
 use crate::certificates::files::TlsError;
 use crate::certificates::material::format_utc;
@@ -105,7 +106,7 @@ impl RevocationSet {
 
     fn has_fingerprint_of(&self, certificate: &CertificateDer<'_>) -> bool {
         !self.fingerprints.is_empty()
-            && self.fingerprints.contains(&<[u8; 32]>::from(Sha256::digest(certificate)))
+            && fingerprints(certificate).any(|fingerprint| self.fingerprints.contains(&fingerprint))
     }
 
     /// Whether the CA that issued `certificate` has put it on a list. That CA is a trusted one, or

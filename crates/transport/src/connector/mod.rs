@@ -7,6 +7,7 @@
 
 pub(crate) mod diagnosis;
 pub(crate) mod peer;
+pub(crate) mod verified;
 pub(crate) mod watched;
 
 use std::error::Error;
@@ -22,7 +23,9 @@ use std::time::Duration;
 use hyper_util::rt::TokioIo;
 use leasehold_host::{ConnectFailure, LookupError, Resolver};
 use leasehold_types::proof::{ALPN_PROTOCOL, ProofError, VendorKeys};
+use rustls::RootCertStore;
 use rustls::client::WebPkiServerVerifier;
+use rustls::pki_types::CertificateDer;
 use rustls::pki_types::{InvalidDnsNameError, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{CertificateError, ClientConfig};
@@ -38,6 +41,7 @@ use crate::certificates::files::{CredentialPaths, TlsError};
 use crate::certificates::material::{OwnCertificate, TlsMaterial};
 use crate::certificates::revocation::RevocationSet;
 use crate::connection::Socket;
+use crate::connector::verified::VerifiedStream;
 use crate::proof::{self, ProofFailure};
 use crate::{TlsFault, crypto_provider};
 
@@ -71,6 +75,7 @@ struct ClientTls {
 #[derive(Debug)]
 struct TlsClientSettings {
     config: Arc<ClientConfig>,
+    roots: RootCertStore,
     revoked: Arc<RevocationSet>,
     /// With these, the other side must prove that the vendor licenses its cluster.
     vendor_keys: Option<VendorKeys>,
@@ -186,6 +191,7 @@ impl Connector {
             }
             Ok(TlsClientSettings {
                 config: Arc::new(config),
+                roots: material.server_roots.clone(),
                 revoked: Arc::clone(&material.revoked),
                 vendor_keys: vendor_keys.clone(),
             })
@@ -217,6 +223,12 @@ impl Connector {
     #[must_use]
     pub fn is_encrypted(&self) -> bool {
         self.tls.is_some()
+    }
+
+    /// `None` for plain text.
+    #[must_use]
+    pub fn credentials(&self) -> Option<&Arc<Credentials>> {
+        Some(self.tls.as_ref()?.settings.credentials())
     }
 
     /// The cache of addresses, which all clones of this connector share.
@@ -286,18 +298,26 @@ impl Connector {
                 // picks up a renewed certificate.
                 let credentials = settings.credentials();
                 credentials.refresh_with_timeout(FILE_READ_TIMEOUT).await;
+                let reload_count = credentials.reload_count();
+                let current = settings.get();
+                let handshake = current.connect(server_name.clone().unwrap_or(host_name), tcp);
+                let connected = Box::pin(handshake).await;
+                // After the handshake, so that the node can tell its operators who is locked out.
                 if let Some((certificate, until)) = credentials.expired_certificate() {
                     return Err(ConnectorError::Expired { certificate, until });
                 }
-                let current = settings.get();
-                let handshake = current.connect(server_name.clone().unwrap_or(host_name), tcp);
-                let stream = Box::pin(handshake).await.map_err(|failure| match failure {
+                let stream = connected.map_err(|failure| match failure {
                     ProofFailure::Connection(source) => {
                         ConnectorError::Handshake { host, port, source }
                     }
                     ProofFailure::Refused(source) => ConnectorError::Proof { host, port, source },
                 })?;
-                Socket::Tls(Box::new(stream.into()))
+                Socket::OutgoingTls(Box::new(VerifiedStream {
+                    stream,
+                    settings: Arc::clone(settings),
+                    reload_count,
+                    connected_at: UnixTime::now(),
+                }))
             }
         };
         Ok(stream)
@@ -319,8 +339,10 @@ impl TlsClientSettings {
         tcp: TcpStream,
     ) -> Result<TlsStream<TcpStream>, ProofFailure> {
         let handshake = TlsConnector::from(Arc::clone(&self.config)).connect(server_name, tcp);
-        let checked = handshake.await.and_then(|stream| self.reject_revoked(stream));
-        let mut stream = checked.map_err(ProofFailure::Connection)?;
+        let mut stream = handshake.await.map_err(ProofFailure::Connection)?;
+        self.reject_revoked(stream.get_ref().1.peer_certificates().unwrap_or_default()).map_err(
+            |error| ProofFailure::Connection(io::Error::new(io::ErrorKind::InvalidData, error)),
+        )?;
         if let Some(vendor_keys) = &self.vendor_keys {
             proof::receive(&mut stream, vendor_keys).await?;
         }
@@ -328,13 +350,11 @@ impl TlsClientSettings {
     }
 
     /// Rejects the other side if its certificate was revoked.
-    fn reject_revoked(&self, stream: TlsStream<TcpStream>) -> io::Result<TlsStream<TcpStream>> {
-        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    fn reject_revoked(&self, chain: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
         if self.revoked.is_any_revoked(&chain.iter().collect::<Vec<_>>()) {
-            let revoked = rustls::Error::from(CertificateError::Revoked);
-            return Err(io::Error::new(io::ErrorKind::InvalidData, revoked));
+            return Err(CertificateError::Revoked.into());
         }
-        Ok(stream)
+        Ok(())
     }
 }
 

@@ -85,6 +85,8 @@ const MAX_EXTRA_RESPONSE_TIME: Duration = Duration::from_secs(60);
 
 /// The longest time between two checks, and so the longest delay in detecting a slow reader.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The same with a certificate, so that a revocation closes the connection within 5 s.
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
 struct ConnectionActivity {
@@ -187,7 +189,7 @@ impl ConnectionState {
     pub(crate) fn check_timeouts(&self, now: Instant) -> Result<Instant, CloseReason> {
         let check_within = match self.certificate_expiry {
             Some(expiry) => match expiry.duration_since(SystemTime::now()) {
-                Ok(until_expiry) => until_expiry.min(CHECK_INTERVAL),
+                Ok(until_expiry) => until_expiry.min(CERTIFICATE_CHECK_INTERVAL),
                 Err(_) => return Err(CloseReason::CertificateExpired),
             },
             None => CHECK_INTERVAL,

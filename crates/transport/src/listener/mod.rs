@@ -50,7 +50,7 @@ use rejections::{ConnectionRejection, RejectionLog};
 pub use rejections::{RecentRejections, RejectedClient, RejectionCallback};
 use rustls::ServerConfig;
 use rustls::server::Acceptor;
-use server::{PRESENTED_CERTIFICATE, ROLE_REJECTION};
+use server::{PRESENTED_CHAIN, ROLE_REJECTION};
 use shedding::ConnectionShedding;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -62,7 +62,7 @@ use workers::{ListenerWorkers, WorkerBalancer};
 use crate::certificates::identity::certificate_expiry;
 use crate::connection::{ClientVerification, Socket};
 use crate::proof::{FrameSource, ProofSender};
-use crate::{Connection, Identity, ListenerKind, PeerInfo, Role, Transport};
+use crate::{Connection, Identity, ListenerKind, PeerInfo, Transport};
 
 /// How long, and how many bytes, a rejected client may still send before the node closes the
 /// connection. This is enough for a first request, and for the client to read why it was rejected.
@@ -403,24 +403,18 @@ impl AdmissionControl {
         // them.
         let _ = stream.set_nodelay(true);
         let gauge = OpenConnectionGuard::new(&self.open_connections);
-        let verification = match &self.transport {
+        let mut verification = match &self.transport {
             Transport::PlainText => None,
             Transport::Tls(tls) => Some(ClientVerification::new(tls)),
         };
-        let (stream, identity, expiry) = match &verification {
+        let (stream, identity, expiry) = match &mut verification {
             None => (Socket::Plain(stream), None, None),
             Some(verification) => {
-                let stream =
-                    self.handshake_or_reject(verification.config(), stream, address).await?;
+                let stream = self.handshake_or_reject(verification, stream, address).await?;
                 let (mut identity, expiry) = peer_identity_and_expiry(&stream).unzip();
                 let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-                // A CA with name constraints may not grant the admin role. The client keeps its
-                // other roles.
-                if let Some(identity) = &mut identity
-                    && identity.has_any_role(&[Role::Admin])
-                    && !verification.may_be_admin(chain)
-                {
-                    identity.roles.remove(&Role::Admin);
+                if let Some(identity) = &mut identity {
+                    verification.accept(chain, identity);
                 }
                 (Socket::Tls(Box::new(stream.into())), identity.map(Arc::new), expiry)
             }
@@ -465,21 +459,22 @@ impl AdmissionControl {
     /// Does the TLS handshake. If it fails, records the rejection and closes the socket.
     async fn handshake_or_reject(
         &self,
-        config: Arc<ServerConfig>,
+        verification: &ClientVerification,
         stream: TcpStream,
         address: SocketAddr,
     ) -> Option<TlsStream<TcpStream>> {
         let handshake = async {
-            let result = self.tls_handshake(config, stream).await;
-            (result, PRESENTED_CERTIFICATE.with(RefCell::take))
+            let result = self.tls_handshake(verification.config(), stream).await;
+            (result, PRESENTED_CHAIN.with(RefCell::take))
         };
-        let (result, certificate) =
-            PRESENTED_CERTIFICATE.scope(RefCell::new(None), handshake).await;
+        let (result, chain) = PRESENTED_CHAIN.scope(RefCell::default(), handshake).await;
         let (rejection, stream) = match result {
             Ok(stream) => return Some(stream),
             Err(failure) => failure,
         };
-        self.rejections.record_with_certificate(address, &rejection, certificate.as_deref());
+        verification.record_rejected(&chain);
+        let audited = chain.first().filter(|_| self.kind == ListenerKind::Admin);
+        self.rejections.record_with_certificate(address, &rejection, audited.map(AsRef::as_ref));
         if let Some(stream) = stream {
             drain_before_close(stream).await;
         }

@@ -19,9 +19,11 @@ use rustls::{
 };
 
 use crate::certificates::credentials::{Credentials, ReloadableConfig};
+use crate::certificates::expiry::CaExpiries;
 use crate::certificates::files::{CredentialPaths, TlsError};
 use crate::certificates::identity::{certificate_expiry, has_name_constraints};
 use crate::certificates::material::{OwnCertificate, TlsMaterial};
+use crate::certificates::registry::{CertificateUse, ClientRegistry};
 use crate::certificates::revocation::RevocationSet;
 use crate::{Identity, Role, crypto_provider};
 
@@ -56,6 +58,7 @@ pub struct ServerTls {
 pub(crate) struct TlsServerSettings {
     pub(crate) config: Arc<ServerConfig>,
     verifier: Arc<RoleVerifier>,
+    ca_expiries: Arc<CaExpiries>,
 }
 
 impl ListenerKind {
@@ -123,10 +126,15 @@ impl ServerTls {
         files: impl Into<CredentialPaths>,
         require_certificate: bool,
     ) -> Result<Arc<Self>, TlsError> {
-        Self::from_credentials(kind, &Credentials::open(files)?, require_certificate)
+        Self::from_credentials(
+            kind,
+            &Credentials::open(files)?,
+            require_certificate,
+            ClientRegistry::default(),
+        )
     }
 
-    /// Like [`ServerTls::open`], with credentials that connectors or other listeners also use.
+    /// Like [`ServerTls::open`], with credentials and a registry that others also use.
     ///
     /// # Errors
     /// If the files can't be used now.
@@ -134,10 +142,12 @@ impl ServerTls {
         kind: ListenerKind,
         credentials: &Arc<Credentials>,
         require_certificate: bool,
+        registry: ClientRegistry,
     ) -> Result<Arc<Self>, TlsError> {
         let is_certificate_required = require_certificate || kind.always_requires_certificate();
-        let build =
-            move |material: &TlsMaterial| server_config(kind, is_certificate_required, material);
+        let build = move |material: &TlsMaterial| {
+            server_config(kind, is_certificate_required, material, registry.clone())
+        };
         let current = credentials.register_config(kind.as_str(), build)?;
         Ok(Arc::new(Self { kind, current }))
     }
@@ -182,7 +192,23 @@ impl TlsServerSettings {
     }
 
     pub(crate) fn is_revoked(&self, chain: &[CertificateDer<'_>]) -> bool {
-        self.verifier.revoked.is_any_revoked(&chain.iter().collect::<Vec<_>>())
+        chain
+            .split_first()
+            .is_some_and(|(leaf, intermediates)| self.verifier.is_revoked(leaf, intermediates))
+    }
+
+    /// Records the chain of an accepted connection.
+    pub(crate) fn begin_use(&self, chain: &[CertificateDer<'_>]) -> Option<CertificateUse> {
+        self.verifier.registry.begin_use(chain, &self.ca_expiries)
+    }
+
+    /// Records a rejected chain, if it is genuine and has only expired or been revoked by an operator.
+    pub(crate) fn record_rejected(&self, chain: &[CertificateDer<'_>]) {
+        let Some(leaf) = chain.first() else { return };
+        let has_expired = certificate_expiry(leaf).is_some_and(|end| end < SystemTime::now());
+        if (has_expired || self.verifier.registry.is_revoked(leaf)) && self.trusts_issuer(chain) {
+            drop(self.begin_use(chain));
+        }
     }
 
     /// Whether this chain comes from a CA that may grant the admin role.
@@ -196,13 +222,14 @@ fn server_config(
     kind: ListenerKind,
     is_certificate_required: bool,
     material: &TlsMaterial,
+    registry: ClientRegistry,
 ) -> Result<TlsServerSettings, TlsError> {
     let Some(own) = &material.own else {
         let error = rustls::Error::General("a listener needs a certificate".to_owned());
         return Err(material.to_tls_error("server", error));
     };
     verify_own_certificate(material, own)?;
-    let verifier = Arc::new(RoleVerifier::new(kind, is_certificate_required, material)?);
+    let verifier = Arc::new(RoleVerifier::new(kind, is_certificate_required, material, registry)?);
     let chain = own.chain.clone();
     let key = own.key.clone_key();
     let mut config = ServerConfig::builder_with_provider(crypto_provider())
@@ -216,7 +243,11 @@ fn server_config(
     // connection is fully verified, against the current CAs and dates.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
-    Ok(TlsServerSettings { config: Arc::new(config), verifier })
+    Ok(TlsServerSettings {
+        config: Arc::new(config),
+        verifier,
+        ca_expiries: Arc::clone(&material.ca_expiries),
+    })
 }
 
 /// Checks the node's own certificate before it is used. Otherwise only the clients would notice a
@@ -241,9 +272,8 @@ tokio::task_local! {
     /// Why the verifier rejected the client's role. The verifier leaves the reason here for the
     /// task that does the handshake, because rustls's error contains only the alert for the client.
     pub(crate) static ROLE_REJECTION: RefCell<Option<String>>;
-    /// The certificate that a client has presented to the admin listener, for the audit trail. After
-    /// a failed handshake, rustls does not return it.
-    pub(crate) static PRESENTED_CERTIFICATE: RefCell<Option<CertificateDer<'static>>>;
+    /// The chain that a client has presented. After a failed handshake, rustls does not return it.
+    pub(crate) static PRESENTED_CHAIN: RefCell<Vec<CertificateDer<'static>>>;
 }
 
 /// Verifies a client's certificate with webpki, and then checks revocation and its role.
@@ -253,6 +283,7 @@ struct RoleVerifier {
     /// Trusts only the CAs that may grant the admin role. `None` if all may.
     admin_verifier: Option<Arc<dyn ClientCertVerifier>>,
     revoked: Arc<RevocationSet>,
+    registry: ClientRegistry,
     kind: ListenerKind,
 }
 
@@ -261,6 +292,7 @@ impl RoleVerifier {
         kind: ListenerKind,
         is_certificate_required: bool,
         material: &TlsMaterial,
+        registry: ClientRegistry,
     ) -> Result<Self, TlsError> {
         let build_verifier = |roots: RootCertStore| {
             let builder =
@@ -271,15 +303,12 @@ impl RoleVerifier {
         };
         let inner = build_verifier(material.roots.clone())?;
         let admin_verifier = match kind {
-            ListenerKind::Admin | ListenerKind::Engines => {
+            ListenerKind::Admin | ListenerKind::Engines | ListenerKind::Dashboard => {
                 material.admin_roots().map(build_verifier).transpose()?
             }
-            ListenerKind::Peers
-            | ListenerKind::Http
-            | ListenerKind::Dashboard
-            | ListenerKind::Exchange => None,
+            ListenerKind::Peers | ListenerKind::Http | ListenerKind::Exchange => None,
         };
-        Ok(Self { inner, admin_verifier, revoked: Arc::clone(&material.revoked), kind })
+        Ok(Self { inner, admin_verifier, revoked: Arc::clone(&material.revoked), registry, kind })
     }
 
     /// Whether a client's certificate comes from a CA that may grant the admin role.
@@ -290,6 +319,15 @@ impl RoleVerifier {
     ) -> bool {
         let Some(verifier) = &self.admin_verifier else { return true };
         verifier.verify_client_cert(end_entity, intermediates, UnixTime::now()).is_ok()
+    }
+
+    fn is_revoked(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+    ) -> bool {
+        let chain: Vec<_> = intermediates.iter().chain([end_entity]).collect();
+        self.registry.is_revoked(end_entity) || self.revoked.is_any_revoked(&chain)
     }
 
     fn check_role(&self, certificate: &CertificateDer<'_>) -> Result<(), rustls::Error> {
@@ -323,14 +361,12 @@ impl ClientCertVerifier for RoleVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        if self.kind == ListenerKind::Admin {
-            // An error means that there is no handshake, as in `reject_role`.
-            let _ = PRESENTED_CERTIFICATE
-                .try_with(|cell| cell.replace(Some(end_entity.clone().into_owned())));
-        }
+        let chain =
+            std::iter::once(end_entity).chain(intermediates).map(|der| der.clone().into_owned());
+        // An error means that there is no handshake, as in `reject_role`.
+        let _ = PRESENTED_CHAIN.try_with(|cell| cell.replace(chain.collect()));
         let verified = self.inner.verify_client_cert(end_entity, intermediates, now)?;
-        let chain: Vec<_> = intermediates.iter().chain([end_entity]).collect();
-        if self.revoked.is_any_revoked(&chain) {
+        if self.is_revoked(end_entity, intermediates) {
             return Err(CertificateError::Revoked.into());
         }
         // Name constraints limit host names, but not the URIs that grant roles. So a CA that is

@@ -377,8 +377,8 @@ async fn renewed_files_are_used_for_new_connections_and_old_connections_stay_ope
 }
 
 fn server_certificate(socket: &Socket) -> Vec<u8> {
-    let Socket::Tls(tls) = socket else { panic!("not encrypted") };
-    tls.get_ref().1.peer_certificates().unwrap()[0].to_vec()
+    let Socket::OutgoingTls(tls) = socket else { panic!("not encrypted") };
+    tls.peer_certificates()[0].to_vec()
 }
 
 #[tokio::test(start_paused = true)]
@@ -386,7 +386,9 @@ async fn changed_files_are_loaded_and_invalid_ones_are_reported_once() {
     let issuer = CertificateIssuer::new();
     let node = issuer.issue_node("east-1");
     let credentials = Credentials::open(node.clone()).unwrap();
-    let tls = ServerTls::from_credentials(ListenerKind::Engines, &credentials, false).unwrap();
+    let tls =
+        ServerTls::from_credentials(ListenerKind::Engines, &credentials, false, Default::default())
+            .unwrap();
     assert!(!credentials.reload().unwrap());
     std::fs::write(&node.key, "garbage").unwrap();
     let error = credentials.reload().unwrap_err().to_string();
@@ -435,7 +437,9 @@ async fn renewed_files_take_effect_everywhere_or_nowhere() {
         ValidityPeriod::days(1),
     );
     let credentials = Credentials::open_for_node(node.clone(), NodeId(1)).unwrap();
-    let engines = ServerTls::from_credentials(ListenerKind::Engines, &credentials, false).unwrap();
+    let engines =
+        ServerTls::from_credentials(ListenerKind::Engines, &credentials, false, Default::default())
+            .unwrap();
     let _connector = Connector::from_credentials("test", &credentials).unwrap();
     let server =
         GreetingServer::start(ListenerKind::Engines, Transport::Tls(engines), None, limits());

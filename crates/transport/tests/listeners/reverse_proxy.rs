@@ -2,6 +2,7 @@
 
 use hyper::HeaderMap;
 use hyper::header::HeaderName;
+use leasehold_transport::Identity;
 use leasehold_transport::{AddressRange, IdentityProxy, ProxyHeaderError, Role, TrustedProxies};
 
 #[test]
@@ -28,6 +29,7 @@ fn a_person_gets_the_highest_role_that_lists_their_name_or_group() {
     let [user, groups] = ["user", "groups"].map(HeaderName::from_static);
     let proxy = IdentityProxy {
         proxies: proxies(),
+        certificate_name: None,
         header: user.clone(),
         groups_header: Some(groups.clone()),
         admins: vec!["alice".to_owned()],
@@ -35,14 +37,18 @@ fn a_person_gets_the_highest_role_that_lists_their_name_or_group() {
         viewers: vec!["bob".to_owned()],
     };
     let role_from = |peer: &str, lines: &[(&str, &str)]| {
-        let person = proxy.identify(peer.parse().unwrap(), &headers(lines));
+        let person = proxy.identify(peer.parse().unwrap(), None, &headers(lines));
         person.map(|person| person.map(|(_, role)| role))
     };
     assert_eq!(role_from("192.0.2.7", &[("user", "alice")]), Ok(None));
     let long_name = "a".repeat(201);
     for (lines, expected) in [
         (vec![("user", "Alice"), ("groups", "noc")], Ok(Some(Role::Admin))),
-        (vec![("user", "bob"), ("groups", "staff, noc")], Ok(Some(Role::Operator))),
+        (vec![("user", "bob"), ("groups", "staff,noc")], Ok(Some(Role::Operator))),
+        (
+            vec![("user", "bob"), ("groups", r"Lunch, noc,noc, Lunch,x\,noc")],
+            Ok(Some(Role::Viewer)),
+        ),
         (vec![("user", "bob"), ("groups", "alice,noc-2")], Ok(Some(Role::Viewer))),
         (vec![("user", ""), ("groups", "noc")], Ok(None)),
         (vec![("user", "group:noc")], Err(ProxyHeaderError::NoRole("group:noc".to_owned()))),
@@ -54,6 +60,30 @@ fn a_person_gets_the_highest_role_that_lists_their_name_or_group() {
         ),
     ] {
         assert_eq!(role_from("10.0.0.1", &lines), expected, "{lines:?}");
+    }
+}
+
+#[test]
+fn of_all_certificates_at_the_address_of_the_proxy_only_the_named_one_counts() {
+    for (named, shown, is_believed) in [
+        (Some("proxy"), Some("proxy"), true),
+        (Some("proxy"), Some("intern"), false),
+        (Some("proxy"), None, false),
+        (None, Some("intern"), false),
+    ] {
+        let proxy = IdentityProxy {
+            proxies: proxies(),
+            certificate_name: named.map(str::to_owned),
+            header: HeaderName::from_static("user"),
+            groups_header: None,
+            admins: vec!["*".to_owned()],
+            operators: Vec::new(),
+            viewers: Vec::new(),
+        };
+        let holder = shown.map(|name| Identity::new(Role::Viewer, name));
+        let person =
+            proxy.identify([10, 0, 0, 1].into(), holder.as_ref(), &headers(&[("user", "boss")]));
+        assert_eq!(person.unwrap().is_some(), is_believed, "{named:?}, {shown:?}");
     }
 }
 

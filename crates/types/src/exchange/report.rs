@@ -212,6 +212,18 @@ impl Report {
         serde_json::to_vec(self).expect("plain data without maps is always JSON")
     }
 
+    /// A payload as every operator may see it. Until the vendor has got the activation code, any
+    /// cluster could enroll with it.
+    #[must_use]
+    pub fn mask_code(payload: Vec<u8>) -> Vec<u8> {
+        #[derive(Deserialize)]
+        struct WithCode {
+            code: String,
+        }
+        let Ok(WithCode { code }) = serde_json::from_slice(&payload) else { return payload };
+        String::from_utf8_lossy(&payload).replace(&code, "(secret)").into_bytes()
+    }
+
     /// Parses a payload, and checks its format and its number of rows.
     ///
     /// # Errors

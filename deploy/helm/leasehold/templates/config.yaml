@@ -28,6 +28,9 @@ vendor.public.pem: {{ .Values.vendor.publicKey | quote }}
 
   [http]
   listen = "0.0.0.0:7403"
+  {{- if $.Values.monitoring.certificateSecret }}
+  tls = { require_client_certificate = true }
+  {{- end }}
   {{- if $.Values.dashboard.enabled }}
 
   [dashboard]

@@ -21,6 +21,11 @@ spec:
       tlsConfig:
         ca:
           secret: { name: {{ include "leasehold.clusterSecret" $ | quote }}, key: ca.pem }
+        {{- with $.Values.monitoring.certificateSecret }}
+        cert:
+          secret: { name: {{ quote . }}, key: tls.crt }
+        keySecret: { name: {{ quote . }}, key: tls.key }
+        {{- end }}
         # Prometheus connects to IP addresses, which the certificates don't name.
         serverName: {{ include "leasehold.domain" $ }}
       relabelings:

@@ -1,14 +1,16 @@
 //! Canary tests for `log.suppress_sensitive_data`. Two nodes run at the level `trace`, and get an
-//! engine's name and address and each kind of secret. The tests search all outputs for them.
+//! engine's name and address and each kind of secret. The tests search all outputs for them. They find the
+//! RPCs and the pages in the sources, so a new one is searched, too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::process::Command;
 use std::time::Duration;
 
 use leasehold_cluster_tests::{
-    Cluster, ClusterSettings, enroll, http_get, leasehold_program, run_admin, run_cli, vendor_key,
-    wait_until,
+    Cluster, ClusterSettings, enroll, http_get, leasehold_program, run_admin, run_cli,
+    run_offline_cli, vendor_key, wait_until,
 };
 use leasehold_consensus::Backup;
 use leasehold_local_cluster::license_node::LicenseNode;
@@ -79,8 +81,35 @@ impl Scene {
             [1, 2].map(|node| configure(&mut cluster, node, &vendor.url(), suppresses));
         cluster.form(2, &ENTITLED).await;
         let code = enroll(&mut cluster, &vendor).await;
+        // While the vendor is down, a second code stays unused in the pending report.
+        let unused_code = vendor.new_activation_code().unwrap();
+        vendor.kill();
+        run_cli(
+            &mut cluster,
+            1,
+            "admin",
+            &["cloud", "enroll", "--url", &vendor.url(), &unused_code],
+        )
+        .await;
+        let invitation =
+            run_admin(&mut cluster, 2, &["dashboard", "invite", "boss", "--role", "admin"]).await;
+        let certs = cluster.path("certs").display().to_string();
+        run_offline_cli(&[
+            "certs",
+            "dev",
+            "--add",
+            "--out",
+            &certs,
+            "--client",
+            "viewer=guest,operator=noc",
+        ])
+        .await
+        .assert_exit(0, "");
         let secrets = vec![
             ("activation code", code.into()),
+            ("unused activation code without dashes", unused_code.replace('-', "").into()),
+            ("unused activation code", unused_code.into()),
+            ("invitation", invitation.trim().rsplit_once('.').unwrap().1.into()),
             ("proxy password", PROXY_PASSWORD.into()),
             ("proxy credentials", PROXY_CREDENTIALS.into()),
         ];
@@ -92,6 +121,7 @@ impl Scene {
         scene.look_up_engine().await;
         scene.run_commands().await;
         scene.browse(dashboard).await;
+        scene.call_each_rpc();
         for node in [1, 2] {
             scene.cluster.stop(node).await;
             let log = scene.cluster.log_since(node, 0);
@@ -105,6 +135,11 @@ impl Scene {
         run_admin(&mut self.cluster, 1, &["backup", "save", file.to_str().unwrap()]).await;
         let backup = Backup::from_bytes(&fs::read(file).unwrap()).unwrap();
         self.secrets.push(("receipt key", backup.ledger.catalog().receipt_keys[0].into()));
+        let vendor_state = serde_json::to_value(backup.ledger.cloud()).unwrap();
+        for field in ["identity", "reply_seed"] {
+            let key = find_field(&vendor_state, field);
+            self.secrets.push((field, serde_json::from_value(key.expect(field).clone()).unwrap()));
+        }
         let key = fs::read_to_string(self.cluster.path("certs/node-1-key.pem")).unwrap();
         self.secrets.push(("TLS key", key.lines().nth(1).unwrap().into()));
     }
@@ -173,18 +208,19 @@ impl Scene {
 
     async fn run_commands(&mut self) {
         let commands = "who,denials,status,events,audit,history,explain asr.tier1,usage totals,\
-                        node list,outage list,cloud status,cloud history,cloud sample,doctor --all";
+                        node list,outage list,cloud status,cloud history,cloud sample,doctor --all,\
+                        certs list,dashboard list";
         for command in commands.split(',') {
             for (node, format) in [(1, "json"), (2, "table")] {
                 let arguments: Vec<_> = command.split(' ').chain(["--output", format]).collect();
-                let output = run_cli(&mut self.cluster, node, "admin", &arguments).await;
+                let output = run_cli(&mut self.cluster, node, "noc", &arguments).await;
                 assert!(!output.stdout.is_empty(), "{command}: {output:?}");
                 self.record(command, &(output.stdout + &output.stderr));
             }
         }
     }
 
-    /// Signs in at the dashboard of node 2, and opens each page of its menu.
+    /// Signs in at the dashboard of node 2, and opens each path.
     async fn browse(&mut self, dashboard: SocketAddr) {
         let request = async |line: &str, cookie: &str, body: &str| {
             let length = body.len();
@@ -194,19 +230,57 @@ impl Scene {
             );
             send(dashboard.ip(), dashboard, &text).await
         };
-        let link = run_admin(&mut self.cluster, 2, &["dashboard"]).await;
+        let link = run_cli(&mut self.cluster, 2, "noc", &["dashboard"]).await.stdout;
         let (_, token) = link.trim().split_once("link=").unwrap();
         request(&format!("GET /sign-in?link={token}"), "", "").await;
         let response = request("POST /sign-in", "", &format!("token={token}")).await;
         let (cookie, _) = response.split_once("set-cookie: ").unwrap().1.split_once(';').unwrap();
         self.secrets.push(("sign-in link", token.into()));
         self.secrets.push(("session", cookie.split_once('=').unwrap().1.into()));
-        let pages = "/ /features /nodes /sets /engines /denials /usage /events /diagnostics /vendor \
-                     /settings /people /tenants /capacity /capacity.csv";
-        for path in pages.split(' ') {
-            let page = request(&format!("GET {path}"), cookie, "").await;
-            assert!(page.starts_with("HTTP/1.0 200"), "{path}: {page}");
-            self.record(path, &page);
+        let paths = find_in_sources(r#"(?<=")/[a-z.-]*(?=")"#, "crates/dashboard/src");
+        for path in paths.collect::<BTreeSet<_>>() {
+            for query in ["?once=1", "?once=1&id=1&name=asr.tier1&feature=asr.tier1"] {
+                self.record(path, &request(&format!("GET {path}{query}"), cookie, "").await);
+            }
+            let is_page = ["/", "/vendor", "/people", "/settings", "/events", "/capacity.csv"]
+                .contains(&path);
+            assert!(
+                !is_page || self.outputs[path].starts_with("HTTP/1.0 200"),
+                "{}",
+                self.outputs[path]
+            );
+        }
+    }
+
+    /// Sends an empty request to each RPC, with each role below that of an administrator.
+    fn call_each_rpc(&mut self) {
+        let ports = self.cluster.layout(1).ports;
+        let request = self.cluster.path("empty-request");
+        fs::write(&request, [0; 5]).unwrap();
+        let [mut package, mut service] = [""; 2];
+        for line in find_in_sources(r"^(package|service|  rpc) [\w.]+", "proto/leasehold") {
+            let (keyword, name) = line.trim().split_once(' ').unwrap();
+            match keyword {
+                "package" => package = name,
+                "service" => service = name,
+                _ => {
+                    for (holder, port) in
+                        [("engine", ports.engines), ("guest", ports.admin), ("noc", ports.admin)]
+                    {
+                        let options = format!(
+                            "-si -m 20 --http2 --noproxy * -H content-type:application/grpc --cacert ca.pem \
+                             --cert {holder}.pem --key {holder}-key.pem https://{port}/{package}.{service}/{name}"
+                        );
+                        let mut curl = Command::new("curl");
+                        curl.args(options.split(' '))
+                            .arg("--data-binary")
+                            .arg(format!("@{}", request.display()));
+                        let response =
+                            curl.current_dir(self.cluster.path("certs")).output().unwrap().stdout;
+                        self.record(name, &response.escape_ascii().to_string());
+                    }
+                }
+            }
         }
     }
 
@@ -230,6 +304,11 @@ impl Scene {
     fn assert_no_secrets(&self) {
         assert!(self.outputs["log"].contains("DEBUG"), "the log is not verbose");
         assert!(!self.outputs["log"].contains("ClientHello"), "libraries log their messages");
+        let masked = self.outputs_with(b"(secret)");
+        assert!(
+            masked.is_superset(&["cloud sample", "SampleReport", "/vendor"].into()),
+            "{masked:?}"
+        );
         for (kind, secret) in &self.secrets {
             assert_eq!(self.outputs_with(secret), BTreeSet::new(), "{kind}");
         }
@@ -244,6 +323,14 @@ impl Scene {
             assert!(found.is_superset(&outputs.into()), "{text} is only in {found:?}");
         }
     }
+}
+
+/// The matches of a pattern in a folder of the repository, in the order of each file.
+fn find_in_sources(pattern: &str, folder: &str) -> std::str::Lines<'static> {
+    let folder = format!("{}/../../{folder}", env!("CARGO_MANIFEST_DIR"));
+    let found = Command::new("grep").args(["-rhoP", pattern, &folder]).output().unwrap();
+    assert!(found.status.success(), "{found:?}");
+    String::from_utf8(found.stdout).unwrap().leak().lines()
 }
 
 /// Writes the configuration of a node, and returns the address of its dashboard.
@@ -283,4 +370,8 @@ async fn send(source: IpAddr, target: SocketAddr, text: &str) -> String {
     let mut response = Vec::new();
     stream.read_to_end(&mut response).await.unwrap();
     String::from_utf8_lossy(&response).into_owned()
+}
+
+fn find_field<'a>(value: &'a serde_json::Value, name: &str) -> Option<&'a serde_json::Value> {
+    value.get(name).or_else(|| value.as_object()?.values().find_map(|part| find_field(part, name)))
 }

@@ -72,7 +72,7 @@ impl SimulatedFollower {
         let mut runs = DiagnosticRunStore::new(NodeId(1), home.path().join("diagnostics"));
         runs.add(diagnostic_run(|_| true));
         runs.add(diagnostic_run(|node| reports.contains_key(&NodeId(node))));
-        let sets = status::wire_sets(&replica.ledger);
+        let sets = crate::service::sets::wire_sets(&replica.ledger);
         let canned_responses = [
             ("Events", events()),
             ("ListSessions", sessions()),

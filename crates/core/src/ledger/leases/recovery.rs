@@ -200,6 +200,7 @@ impl Ledger {
             recovery: self.recovery.clone(),
             tenants: self.tenants.without_holders(),
             holders: self.holders.clone(),
+            revoked_certificates: self.revoked_certificates.clone(),
             ..*self
         }
     }

@@ -13,6 +13,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use leasehold_types::client_certificate::CertificateId;
 use serde::{Deserialize, Serialize};
 
 use crate::entitlement::Date;
@@ -241,6 +242,11 @@ pub enum EventKind {
     EvictionOrdered {
         calls: ShortText,
     },
+    /// An operator has revoked a client certificate. Needs format level 4.
+    CertificateRevoked {
+        id: CertificateId,
+        holder: ShortText,
+    },
 }
 
 /// The group that an event belongs to. A full log evicts events by group.
@@ -297,6 +303,7 @@ impl EventKind {
             | Self::OutagesAcknowledged { .. }
             | Self::PolicySet { .. }
             | Self::EvictionOrdered { .. }
+            | Self::CertificateRevoked { .. }
             | Self::EntrySkipped { .. } => None,
         }
     }
@@ -338,6 +345,7 @@ impl EventKind {
             | Self::OutagesAcknowledged { .. }
             | Self::PolicySet { .. }
             | Self::EvictionOrdered { .. }
+            | Self::CertificateRevoked { .. }
             | Self::EntrySkipped { .. } => EventGroup::Operators,
             Self::SetChanged { .. }
             | Self::SetEnds { .. }

@@ -1,6 +1,6 @@
 //! What the ledger (the Raft state machine) records beside licenses: the event log, outages, usage
-//! totals, the dashboard's sessions, the digests by which replicas are compared, and the format
-//! level that all nodes can apply.
+//! totals, the dashboard's sessions, revoked certificates, the digests by which replicas are compared,
+//! and the format level that all nodes can apply.
 
 pub(super) mod days;
 pub(super) mod digest;
@@ -10,5 +10,6 @@ pub(super) mod level;
 pub(super) mod months;
 pub(super) mod outages;
 pub(super) mod report_dedup;
+pub(super) mod revocations;
 pub mod sign_ins;
 pub(super) mod usage;

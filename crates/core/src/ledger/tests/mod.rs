@@ -8,6 +8,7 @@
 //! | `autonomy` | units that a node may keep granting while it is cut off |
 //! | `failover` | site outages, backup license sets, and operators' overrides |
 //! | `recovery` | takeovers and rebuilds |
+//! | `revocations` | revoked client certificates |
 //! | `sign_ins` | the dashboard's links and sessions |
 //! | `tenants` | the policy, permits, reserved parts and evictions |
 //! | `events` | the event log |
@@ -22,6 +23,7 @@ mod model;
 mod outcomes;
 mod recovery;
 mod refusals;
+mod revocations;
 mod sign_ins;
 mod tenant_usage;
 mod tenants;

@@ -240,6 +240,8 @@ fn refusal_name(refusal: &CommandRefusal) -> &'static str {
         CommandRefusal::NotFenced { .. } => "NotFenced",
         // `ledger/cloud/tests.rs` tests the refusals of the commands about the vendor.
         CommandRefusal::Cloud(_) => "Cloud",
+        // `revocations` tests this one.
+        CommandRefusal::TooManyRevocations => "TooManyRevocations",
         // `sign_ins` tests these.
         CommandRefusal::SignIn(_) => "SignIn",
         // `tenants` tests these.

@@ -5,6 +5,7 @@
 //! of the test cluster. The others are ids that don't exist, and numbers at every limit. The values
 //! need not be consistent with each other, because a peer may send anything.
 
+use leasehold_types::client_certificate::CertificateId;
 use proptest::collection::{btree_map, vec};
 use proptest::option;
 use proptest::prelude::*;
@@ -301,6 +302,10 @@ fn member_record() -> impl Strategy<Value = Command> {
         (node(), number())
             .prop_map(|(node, epoch)| Command::ConfirmStopped { node, epoch: Epoch(epoch) }),
         Just(Command::RecordBackup),
+        (0..3_u64).prop_map(|id| Command::RevokeCertificate {
+            id: CertificateId(id),
+            holder: Default::default()
+        }),
     ]
 }
 

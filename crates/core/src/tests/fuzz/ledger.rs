@@ -111,7 +111,7 @@ fn the_fuzz_tests_generate_every_command() {
 }
 
 /// The number of variants of [`Command`].
-const COMMAND_KINDS: usize = 41;
+const COMMAND_KINDS: usize = 42;
 
 /// The match has no `_`, so a new command does not compile until it is added here.
 fn command_name(command: &Command) -> &'static str {
@@ -138,6 +138,7 @@ fn command_name(command: &Command) -> &'static str {
         Command::RecordConfiguration { .. } => "RecordConfiguration",
         Command::ConfirmStopped { .. } => "ConfirmStopped",
         Command::RecordBackup => "RecordBackup",
+        Command::RevokeCertificate { .. } => "RevokeCertificate",
         Command::Holder { .. } => "Holder",
         Command::Unfence { .. } => "Unfence",
         Command::RecordMemberChange { .. } => "RecordMemberChange",
@@ -303,6 +304,7 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
         | Command::SignIn(_)
         | Command::RecordConfiguration { .. }
         | Command::RecordBackup
+        | Command::RevokeCertificate { .. }
         | Command::RecordMemberChange { .. } => {}
     }
     command

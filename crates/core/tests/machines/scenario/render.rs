@@ -141,8 +141,7 @@ fn event(ledger: &Ledger, kind: &EventKind) -> String {
         EventKind::DrainsSuspended { is_suspended: true } => "drains suspended".into(),
         EventKind::DrainsSuspended { is_suspended: false } => "drains apply again".into(),
         EventKind::BackupStateChanged { set, state, causes } => {
-            let causes: Vec<String> = causes.iter().map(cause).collect();
-            format!("set {set} is {state:?} {}", causes.join(", ")).trim_end().into()
+            format!("set {set} is {state:?} {}", list_causes(causes)).trim_end().into()
         }
         EventKind::BuildChanged { node, build } => format!("{} runs {build}", name(node)),
         EventKind::MemberChanged { node, change } => format!("{}: {change:?}", name(node)),
@@ -160,11 +159,16 @@ fn event(ledger: &Ledger, kind: &EventKind) -> String {
         EventKind::Recovered { mode, .. } => format!("recovered: {mode:?}"),
         EventKind::PolicySet { revision, .. } => format!("policy {revision} set"),
         EventKind::EvictionOrdered { calls } => format!("evicted: {calls}"),
+        EventKind::CertificateRevoked { id, .. } => format!("revoked: {id}"),
         EventKind::Reopened => "reopened".to_owned(),
         EventKind::OutageEnded { number, for_s } => format!("outage {number} of {for_s} s"),
         EventKind::OutagesAcknowledged { up_to } => format!("outages up to {up_to} acknowledged"),
         EventKind::Unfrozen { node, units } => format!("{units} units of {} unfrozen", name(node)),
     }
+}
+
+fn list_causes<'a>(causes: impl IntoIterator<Item = &'a ActivationCause>) -> String {
+    causes.into_iter().map(cause).collect::<Vec<_>>().join(", ")
 }
 
 fn cause(cause: &ActivationCause) -> String {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Args;
+use leasehold_authority::IssuedCertificate;
 use leasehold_authority::{
     Authorities, CERTIFICATE_MODE, CertificateSubject, KEY_MODE, ValidityPeriod, tls_files_of,
 };
@@ -37,7 +38,8 @@ pub(in crate::cli) struct IssueOptions {
     /// For how many days the certificate is valid.
     #[arg(long, default_value_t = DEFAULT_DAYS, value_parser = clap::value_parser!(u32).range(1..=3_650))]
     days: u32,
-    /// Replaces the files of an earlier certificate, to renew it. The earlier one stays valid.
+    /// Replaces the files of an earlier certificate, to renew it. The earlier one stays valid until you revoke
+    /// it, and is kept as NAME.pem.ID.
     #[arg(long)]
     replace: bool,
 }
@@ -81,6 +83,8 @@ pub(super) struct IssuedFiles {
     ca: PathBuf,
     certificate: PathBuf,
     key: PathBuf,
+    /// The copy of the certificate that this one replaces.
+    replaced: Option<PathBuf>,
     /// The profile's name and its file. `null` without `--host`.
     profile: Option<String>,
     profiles_file: Option<PathBuf>,
@@ -135,18 +139,15 @@ impl CertificateRequest<'_> {
             let file = file.display();
             return Err(Failure::failed(format!("{file} exists: to renew it, add --replace")));
         }
-        let subject = CertificateSubject {
-            identity: Identity::new(role, name),
-            hosts: Vec::new(),
-            validity: ValidityPeriod::days(days),
-        };
-        let issued = authorities.signer(Callers::Clients).and_then(|signer| signer.issue(&subject));
-        let issued = issued.map_err(anyhow::Error::from)?;
+        let issued = self.issue(authorities)?;
         let mut contents = vec![
             (ca.clone(), authorities.public_pem(), CERTIFICATE_MODE),
             (key.clone(), issued.key, KEY_MODE),
             (certificate.clone(), issued.certificate, CERTIFICATE_MODE),
         ];
+        let earlier = copy_of_earlier(&certificate);
+        let replaced = earlier.as_ref().map(|(file, ..)| file.clone());
+        contents.splice(..0, earlier);
         let profile = self.profile.has_hosts().then(|| self.profile.profile.clone());
         let profiles_file = profile.as_ref().map(|_| base.join(PROFILES_FILE));
         if let Some((name, file)) = profile.as_ref().zip(profiles_file.as_ref()) {
@@ -162,11 +163,21 @@ impl CertificateRequest<'_> {
             ca,
             certificate,
             key,
+            replaced,
             profile,
             profiles_file,
             is_for_this_user: self.out.is_none(),
         };
         Ok(PreparedFiles { contents, summary })
+    }
+
+    fn issue(&self, authorities: &Authorities) -> anyhow::Result<IssuedCertificate> {
+        let subject = CertificateSubject {
+            identity: Identity::new(self.role, self.name),
+            hosts: Vec::new(),
+            validity: ValidityPeriod::days(self.days),
+        };
+        Ok(authorities.signer(Callers::Clients)?.issue(&subject)?)
     }
 
     fn profile_for(&self, TlsFiles { ca, certificate, key, .. }: TlsFiles) -> Profile {
@@ -185,6 +196,16 @@ impl CertificateRequest<'_> {
             plain_text: false,
         }
     }
+}
+
+/// Without a copy, a replaced certificate that no node has seen could never be revoked.
+fn copy_of_earlier(certificate: &Path) -> Option<(PathBuf, String, u32)> {
+    let id = super::revoke::read_id(certificate).ok()?;
+    Some((
+        certificate.with_extension(format!("pem.{id}")),
+        std::fs::read_to_string(certificate).ok()?,
+        CERTIFICATE_MODE,
+    ))
 }
 
 /// A file `ca.pem` is brought up to date, unless other certificates need it for another cluster.
@@ -226,8 +247,14 @@ impl IssuedFiles {
             ),
             None => String::new(),
         };
+        let replaced = self.replaced.as_ref().map_or_else(String::new, |file| {
+            format!(
+                "The earlier one stays valid until you run `leasehold certs revoke {}`.\n",
+                file.display()
+            )
+        });
         format!(
-            "{}: {name} as {role}, good for {days} days. Its key and ca.pem are beside it\n{usage}",
+            "{}: {name} as {role}, good for {days} days. Its key and ca.pem are beside it\n{replaced}{usage}",
             self.certificate.display()
         )
     }

@@ -1,24 +1,28 @@
-//! Checks a step of `leasehold certs rotate` before it is written: each node must work with a node that
-//! has the next secret already.
+//! Checks a step of `leasehold certs rotate` before it is written: each node must have the step before,
+//! and no client may depend on an authority that is retired.
 
-use std::io::Write;
+use std::io::Write as _;
 use std::path::Path;
 
-use anyhow::Context;
+use anyhow::Context as _;
 use leasehold_authority::Authorities;
+use leasehold_display::format_list;
 use leasehold_server::secret_check::{SecretVerdict, try_secret};
 use leasehold_transport::Callers;
+use leasehold_types::certificate::{RotationState, RotationStep};
 use leasehold_types::names::NodeId;
 use leasehold_wire::v1;
 use tempfile::NamedTempFile;
 
 use crate::cli::admin::AdminOptions;
-use crate::cli::print::print_notice;
-use crate::cli::{Failure, status};
+use crate::cli::print::{Failure, print_notice};
+use crate::cli::status;
 
-/// A node that can't be asked only causes a notice, because the secrets may be kept offline.
+/// A node that can't be asked only causes a notice, because the secrets may be kept offline, and
+/// because the node may be the reason for the rotation.
 pub(super) async fn require_accepted(
     next: &Authorities,
+    callers: Callers,
     folder: &Path,
     connection: &AdminOptions,
 ) -> Result<(), Failure> {
@@ -30,31 +34,78 @@ pub(super) async fn require_accepted(
             return Ok(());
         }
     };
+    let state = next.rotation_state(callers).context("the secret has no authority")?;
+    let mut behind = Vec::new();
+    for node in nodes.iter().filter(|node| node.lease() != v1::LeaseState::Removed) {
+        let verdict = match callers {
+            Callers::Clients => judge_report(node.client_authority.as_ref(), &state),
+            Callers::Nodes => match try_at_peer_port(next, folder, node).await? {
+                // A firewall often keeps operators from that port.
+                SecretVerdict::Unreachable => judge_report(node.node_authority.as_ref(), &state),
+                verdict @ (SecretVerdict::Accepted | SecretVerdict::Rejected) => verdict,
+            },
+        };
+        match verdict {
+            SecretVerdict::Accepted => {}
+            SecretVerdict::Rejected => behind.push(node.name.as_str()),
+            SecretVerdict::Unreachable => print_notice(&format!(
+                "{} was not checked for the previous step: it does not answer, or runs an older version",
+                node.name
+            )),
+        }
+    }
+    if !behind.is_empty() {
+        return Err(Failure::failed(format!(
+            "nothing was changed, because this step would cut off {}. Copy {} there, wait some seconds, and repeat this",
+            behind.join(", "),
+            folder.join(Authorities::file_name(Callers::Nodes)).display()
+        )));
+    }
+    if callers == Callers::Clients && state.step == RotationStep::Retire {
+        require_clients_renewed(&state, connection).await?;
+    }
+    Ok(())
+}
+
+fn judge_report(reported: Option<&v1::AuthorityRotation>, next: &RotationState) -> SecretVerdict {
+    let Some(reported) = reported else { return SecretVerdict::Unreachable };
+    let lacks_switch =
+        next.step == RotationStep::Retire && reported.step == RotationStep::Add.as_str();
+    if reported.authority != next.authority.as_str() || lacks_switch {
+        SecretVerdict::Rejected
+    } else {
+        SecretVerdict::Accepted
+    }
+}
+
+async fn try_at_peer_port(
+    next: &Authorities,
+    folder: &Path,
+    node: &v1::NodeStatus,
+) -> anyhow::Result<SecretVerdict> {
     let cannot_write = || format!("{} can't be written", folder.display());
     let mut secret = NamedTempFile::new_in(folder).with_context(cannot_write)?;
     secret.write_all(next.secret_pem(Callers::Nodes).as_bytes()).with_context(cannot_write)?;
-    let mut behind = Vec::new();
-    for node in nodes.into_iter().filter(|node| node.lease() != v1::LeaseState::Removed) {
-        let v1::NodeStatus { node_id, name, peer_address, .. } = node;
-        match try_secret(secret.path(), NodeId(node_id), &peer_address)
-            .await
-            .map_err(anyhow::Error::from)?
-        {
-            SecretVerdict::Accepted => {}
-            SecretVerdict::Rejected => behind.push(name),
-            SecretVerdict::Unreachable => {
-                print_notice(&format!(
-                    "{name} was not checked for the previous step: {peer_address} does not answer"
-                ));
-            }
-        }
-    }
-    if behind.is_empty() {
+    Ok(try_secret(secret.path(), NodeId(node.node_id), &node.peer_address).await?)
+}
+
+async fn require_clients_renewed(
+    next: &RotationState,
+    connection: &AdminOptions,
+) -> Result<(), Failure> {
+    let mut old = super::list::fetch(&connection.target().await?).await?.certificates;
+    old.retain(|row| {
+        row.is_in_use
+            && !row.is_revoked
+            && !row.has_expired
+            && Authorities::is_subject_for(Callers::Clients, &row.issuer)
+            && row.issuer != next.authority.as_str()
+    });
+    if old.is_empty() {
         return Ok(());
     }
     Err(Failure::failed(format!(
-        "nothing was changed, because this step would cut off {}. Copy {} there, wait some seconds, and repeat this",
-        behind.join(", "),
-        folder.join(Authorities::file_name(Callers::Nodes)).display()
+        "nothing was changed, because certificates of the old authority are in use: {}. Renew or revoke them, and repeat this",
+        format_list(old.iter().map(|row| format!("{} ({})", row.name, row.id)))
     )))
 }

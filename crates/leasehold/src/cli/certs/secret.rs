@@ -4,8 +4,9 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
-use leasehold_authority::{Authorities, CERTIFICATE_MODE, KEY_MODE, RotationStep};
+use leasehold_authority::{Authorities, CERTIFICATE_MODE, KEY_MODE};
 use leasehold_transport::{Callers, Role};
+use leasehold_types::certificate::RotationStep;
 use leasehold_types::file_text::parse_output_path;
 use serde::Serialize;
 
@@ -36,17 +37,21 @@ pub(in crate::cli) struct RotateOptions {
     /// The folder that `leasehold certs secret` has written. Its files are replaced.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
+    /// Replaces the authority of engines and people, instead of the nodes' secret. Issue all their
+    /// certificates again between switch and retire.
+    #[arg(long)]
+    clients: bool,
     #[command(flatten)]
     connection: AdminOptions,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Step {
-    /// Nodes and clients trust a new secret beside the old one.
+    /// Nodes and clients trust a new authority beside the old one.
     Add,
-    /// Nodes issue their certificates from the new secret.
+    /// New certificates come from the new authority.
     Switch,
-    /// The old secret is no longer trusted.
+    /// The old authority is no longer trusted.
     Retire,
 }
 
@@ -107,7 +112,7 @@ pub(super) fn create(options: &SecretOptions, output: Output) -> Result<(), Fail
 }
 
 pub(super) async fn rotate(
-    RotateOptions { step, dir, connection }: &RotateOptions,
+    RotateOptions { step, dir, clients, connection }: &RotateOptions,
     output: Output,
 ) -> Result<(), Failure> {
     let files = AuthorityFiles::in_folder(dir);
@@ -120,16 +125,28 @@ pub(super) async fn rotate(
                 dir.display()
             ))
         })?;
-    let (step, next) = match step {
-        Step::Add => (RotationStep::Add, "Then run `leasehold certs rotate switch`"),
-        Step::Switch => {
-            (RotationStep::Switch, "A minute later, run `leasehold certs rotate retire`")
-        }
-        Step::Retire => (RotationStep::Retire, "The old secret is worthless then"),
+    let callers = if *clients { Callers::Clients } else { Callers::Nodes };
+    let step = match step {
+        Step::Add => RotationStep::Add,
+        Step::Switch => RotationStep::Switch,
+        Step::Retire => RotationStep::Retire,
     };
-    authorities.rotate(step).map_err(anyhow::Error::from)?;
-    if !matches!(step, RotationStep::Add) {
-        require_accepted(&authorities, dir, connection).await?;
+    let next = match (callers, step) {
+        (Callers::Nodes, RotationStep::Add) => "Then run `leasehold certs rotate switch`",
+        (Callers::Nodes, RotationStep::Switch) => {
+            "A minute later, run `leasehold certs rotate retire`"
+        }
+        (Callers::Clients, RotationStep::Add) => {
+            "Then run `leasehold certs rotate switch --clients`"
+        }
+        (Callers::Clients, RotationStep::Switch) => {
+            "Renew each certificate in `leasehold certs list`, and then run `leasehold certs rotate retire --clients`"
+        }
+        (_, RotationStep::Retire) => "The old secret is worthless then",
+    };
+    authorities.rotate(callers, step).map_err(anyhow::Error::from)?;
+    if step != RotationStep::Add {
+        require_accepted(&authorities, callers, dir, connection).await?;
     }
     files.write(&authorities)?;
     output.print(&files, |AuthorityFiles { secret, ca, .. }| {
@@ -155,7 +172,7 @@ impl AuthorityFiles {
         }
     }
 
-    /// The secret comes first, because a repeated step of a rotation writes the others from it.
+    /// If this is interrupted, repeating the step of a rotation makes the files agree again.
     fn write(&self, authorities: &Authorities) -> anyhow::Result<()> {
         for (file, callers) in [(&self.secret, Callers::Nodes), (&self.authority, Callers::Clients)]
         {

@@ -9,8 +9,10 @@ use super::visit::Visit;
 use crate::calendar::{DAY_S, add_days, days_between, now_s, timestamp, today};
 use crate::notices::contracts::{FIRST_NOTICE_DAYS, without_successor};
 use crate::notices::silence::SILENT_AFTER_S;
+use crate::notices::tokens::due_notice;
 use crate::store::jobs::{self, BackupAge};
 use crate::store::search::{self, ContractEnd, EventScope, FEW_DAYS_LEFT, PAGE_ROWS};
+use crate::store::tokens;
 use crate::store::{Connection, unknown_clusters};
 use crate::text::join;
 
@@ -54,6 +56,7 @@ pub(super) async fn page(visit: &Visit) -> anyhow::Result<Page> {
             sections.push(Section::new(heading, [Block::Note(advice.into()), Block::Table(table)]));
         }
     }
+    sections.extend(tokens_section(&mut snapshot).await?);
     let backup = jobs::backup_age(&mut snapshot).await?;
     if sections.is_empty() && backup.age_s <= BACKUP_OVERDUE_S {
         let text = "No cluster is silent or flagged, and no contract ends soon.";
@@ -62,6 +65,14 @@ pub(super) async fn page(visit: &Visit) -> anyhow::Result<Page> {
     sections.push(backup_section(&backup));
     sections.insert(0, Section::new("Find a customer", [search_form(visit)]));
     Ok(Page::new("What needs attention", sections))
+}
+
+async fn tokens_section(snapshot: &mut Connection) -> anyhow::Result<Option<Section>> {
+    let all = tokens::list(snapshot).await?;
+    let due = all.iter().filter_map(|token| due_notice(token, now_s()));
+    let blocks: Vec<_> =
+        due.map(|due| Block::notice(Tone::Warn, sentence(&due.notice.to_string()))).collect();
+    Ok((!blocks.is_empty()).then(|| Section::new("Tokens that expire", blocks)))
 }
 
 /// A daily backup is half a day late. The alert `LicenseNodeBackupOverdue` has the same limit.

@@ -72,8 +72,9 @@ enum AttackKind {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let arguments = Arguments::parse();
-    if !arguments.node.ip().is_loopback() {
-        bail!("{} is not this machine", arguments.node);
+    let mut targets = arguments.guarded.iter().chain([&arguments.node]);
+    if let Some(target) = targets.find(|target| !target.ip().is_loopback()) {
+        bail!("{target} is not this machine");
     }
     // If the limit can't be raised, there are fewer connections. Tests check how many there were.
     let _ = raise_open_files_limit();

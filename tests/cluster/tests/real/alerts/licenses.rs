@@ -8,6 +8,8 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
+use leasehold_cluster_tests::run_admin;
+use leasehold_cluster_tests::run_engine_cli_as;
 use leasehold_cluster_tests::{
     CallPattern, Cluster, ClusterSettings, EngineGroup, http_get, wait_for_running_calls,
     wait_until,
@@ -18,6 +20,7 @@ use leasehold_core::time::Timings;
 use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
 use leasehold_local_cluster::vendor::production_set;
 use leasehold_transport::Identity;
+use leasehold_transport::Role;
 use leasehold_wire::v1;
 use tonic::codegen::Bytes;
 use tonic::transport::{ClientTlsConfig, Endpoint};
@@ -99,6 +102,29 @@ async fn alerts_on_certificates_fire_before_and_after_one_expires() {
     monitored.expect_alerts("the certificate has expired", &expired_alerts).await;
     renew_certificate(&mut monitored.cluster, &ca, 200 * DAY);
     monitored.expect_alerts("the certificate was renewed", &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn alerts_on_the_certificate_of_an_engine_fire_until_it_is_revoked() {
+    let cluster = Cluster::start(cluster_settings(), 1, &[(FEATURE, 5)]).await;
+    let mut monitored = MonitoredCluster::new(cluster, 1);
+    let [ca, key] = ["certs/ca.pem", "certs/ca-key.pem"]
+        .map(|file| std::fs::read_to_string(monitored.cluster.path(file)).unwrap());
+    let validity =
+        ValidityPeriod { from: SystemTime::now() - 365 * DAY, until: SystemTime::now() + DAY / 48 };
+    let subject = CertificateSubject {
+        identity: Identity::new(Role::Engine, "fleet"),
+        hosts: Vec::new(),
+        validity,
+    };
+    let issued = CertificateAuthority::from_pem(ca, &key).unwrap().issue(&subject).unwrap();
+    issued.write(&monitored.cluster.path("certs"), "fleet").unwrap();
+    run_engine_cli_as(&mut monitored.cluster, 1, "fleet", &["health"]).await.assert_exit(0, "");
+
+    let alerts = ["LeaseholdClientCertificateExpires", "LeaseholdEnginesLockedOut"];
+    monitored.expect_alerts("the certificate expires within the hour", &alerts).await;
+    run_admin(&mut monitored.cluster, 1, &["certs", "revoke", "fleet"]).await;
+    monitored.expect_alerts("it is revoked", &[]).await;
 }
 
 /// Gives node 1 a certificate that expires after `remaining_validity`, and makes the node load it.

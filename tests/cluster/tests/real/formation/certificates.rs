@@ -114,6 +114,53 @@ async fn the_secret_is_rotated_under_load_without_a_restart_and_the_old_one_is_r
     deployment.wait_for_reason(2, &refusal).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forgotten_node_shows_in_the_status_and_gets_no_log_once_its_secret_is_retired() {
+    let mut deployment = Deployment::with_secret().await;
+    let membership = deployment.form().await;
+    let leader = deployment.operator(0).status().await.unwrap().leader;
+    let forgotten = if leader == Some(membership.nodes[2]) { 1 } else { 2 };
+    for step in ["add", "switch", "retire"] {
+        deployment
+            .run(&format!(
+                "certs rotate {step} --dir secrets --plain-text --admin {}",
+                deployment.ports[0].http
+            ))
+            .await
+            .assert_exit(0, "");
+        // The forgotten node trusts the new secret, so it closes no connection itself.
+        for machine in MACHINES.into_iter().filter(|machine| *machine != forgotten || step == "add")
+        {
+            deployment.give_secret(machine, "secrets/cluster.secret");
+        }
+        if step == "add" {
+            std::fs::copy(
+                deployment.path("secrets/ca.pem"),
+                deployment.path(PROFILE_DIR).join("ca.pem"),
+            )
+            .unwrap();
+        } else if step == "switch" {
+            deployment
+                .wait_for_warning(0, &format!("node {} has `add`", membership.nodes[forgotten]))
+                .await;
+            deployment.wait_for_warning(0, "has `switch`").await;
+        }
+    }
+    let operators = [0, forgotten].map(|machine| deployment.operator(machine));
+    wait_until("the forgotten node falls behind", TIMEOUT, async || {
+        let applied = operators[0].status().await.ok()?.applied_index;
+        (applied > operators[1].status().await.ok()?.applied_index + 10).then_some(())
+    })
+    .await;
+}
+
+pub(super) fn hand_out_authorities(deployment: &Deployment) {
+    for folder in ["engine", PROFILE_DIR] {
+        std::fs::copy(deployment.path("secrets/ca.pem"), deployment.path("ca.new")).unwrap();
+        std::fs::rename(deployment.path("ca.new"), deployment.path(folder).join("ca.pem")).unwrap();
+    }
+}
+
 /// Takes one step of a rotation, and hands out the files that it names.
 async fn rotate(deployment: &Deployment, step: &str) {
     let run = async |step| {
@@ -123,11 +170,7 @@ async fn rotate(deployment: &Deployment, step: &str) {
     assert!(!output.stderr.contains("not checked"), "{output:?}");
     output.assert_exit(0, "Copy secrets/cluster.secret to each node");
     if output.stdout.contains("secrets/ca.pem") {
-        for folder in ["engine", PROFILE_DIR] {
-            std::fs::copy(deployment.path("secrets/ca.pem"), deployment.path("ca.new")).unwrap();
-            std::fs::rename(deployment.path("ca.new"), deployment.path(folder).join("ca.pem"))
-                .unwrap();
-        }
+        hand_out_authorities(deployment);
     }
     if let Some(next_step) =
         ["add", "switch", "retire"].into_iter().skip_while(|known| *known != step).nth(1)

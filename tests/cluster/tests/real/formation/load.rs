@@ -24,6 +24,11 @@ const ALL_LONG_CALLS: usize = MACHINES.len() * LONG_CALLS.concurrent_calls;
 pub(super) async fn start_calls(deployment: &Deployment) -> EngineGroup {
     let issue = "certs issue engine=engine --authority secrets/authority.secret --out engine";
     deployment.run(issue).await.assert_exit(0, "engine as engine");
+    start_calls_with_own_certificate(deployment).await
+}
+
+/// Like [`start_calls`], with the certificate that is in `engine/` already.
+pub(super) async fn start_calls_with_own_certificate(deployment: &Deployment) -> EngineGroup {
     let mut engines = EngineGroup::new();
     for machine in MACHINES {
         engines.add(1, &deployment.engine_config(machine), LONG_CALLS);

@@ -3,6 +3,7 @@
 
 mod backups;
 mod certificates;
+mod client_certificates;
 mod configuration;
 mod fixture;
 mod founding;

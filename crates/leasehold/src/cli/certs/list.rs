@@ -1,0 +1,97 @@
+//! `leasehold certs list`: the certificates of engines and people that the nodes have seen.
+
+use clap::Args;
+use leasehold_display::{format_timestamp, new_table, render_table};
+use leasehold_wire::v1;
+use serde::Serialize;
+
+use crate::cli::admin::{AdminOptions, AdminTarget};
+use crate::cli::fanout::warn_of_silent_nodes;
+use crate::cli::print::{Failure, Output, non_empty};
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct ListOptions {
+    #[command(flatten)]
+    connection: AdminOptions,
+}
+
+#[derive(Debug, Serialize)]
+struct CertificatesOutput {
+    certificates: Vec<CertificateRow>,
+    silent_nodes: Vec<u64>,
+}
+
+/// A revoked certificate that no node remembers has only its id and its state.
+#[derive(Debug, Serialize)]
+struct CertificateRow {
+    id: String,
+    name: Option<String>,
+    roles: Vec<String>,
+    issuer: Option<String>,
+    ends: Option<String>,
+    last_use: Option<String>,
+    connections: u64,
+    /// `revoked`, `expired`, `expires_soon`, `in_use` or `unused`.
+    state: &'static str,
+}
+
+pub(super) async fn run(options: &ListOptions, output: Output) -> Result<(), Failure> {
+    let v1::ListCertificatesResponse { certificates, silent_nodes } =
+        fetch(&options.connection.target().await?).await?;
+    warn_of_silent_nodes(&silent_nodes, "certificates that only they have seen are");
+    let certificates = certificates.into_iter().map(CertificateRow::from).collect();
+    output.print(&CertificatesOutput { certificates, silent_nodes }, CertificatesOutput::text)
+}
+
+pub(super) async fn fetch(target: &AdminTarget) -> Result<v1::ListCertificatesResponse, Failure> {
+    target
+        .call(target.client_certificates().list_certificates(v1::ListCertificatesRequest {}))
+        .await
+}
+
+impl From<v1::ClientCertificate> for CertificateRow {
+    fn from(row: v1::ClientCertificate) -> Self {
+        let state = match row {
+            v1::ClientCertificate { is_revoked: true, .. } => "revoked",
+            v1::ClientCertificate { has_expired: true, .. } => "expired",
+            v1::ClientCertificate { needs_renewal: true, .. } => "expires_soon",
+            v1::ClientCertificate { is_in_use: true, .. } => "in_use",
+            v1::ClientCertificate { .. } => "unused",
+        };
+        Self {
+            id: row.id,
+            name: non_empty(row.name),
+            roles: row.roles,
+            issuer: non_empty(row.issuer),
+            ends: format_timestamp(row.ends_unix_s.saturating_mul(1_000)),
+            last_use: format_timestamp(row.last_use_unix_s.saturating_mul(1_000)),
+            connections: row.connections,
+            state,
+        }
+    }
+}
+
+impl CertificatesOutput {
+    fn text(&self) -> String {
+        if self.certificates.is_empty() {
+            return "the nodes have seen no client certificate\n".to_owned();
+        }
+        let columns = ["ID", "NAME", "ROLE", "ENDS", "LAST USE", "CONNECTIONS", "STATE"];
+        let mut table = new_table(&columns, &["CONNECTIONS"]);
+        for row in &self.certificates {
+            let roles = non_empty(row.roles.join(","));
+            let [name, roles, ends, last_use] = [&row.name, &roles, &row.ends, &row.last_use]
+                .map(|cell| cell.as_deref().unwrap_or("-"));
+            table.add_row([
+                &row.id,
+                name,
+                roles,
+                ends,
+                last_use,
+                &row.connections.to_string(),
+                &row.state.replace('_', " "),
+            ]);
+        }
+        render_table(&table)
+    }
+}
