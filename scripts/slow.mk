@@ -19,6 +19,9 @@ INSTALLED_PROGRAMS := $(if $(PROGRAMS),,build test-programs)
 alerts: test-tools ## Each alert fires from the metrics of real nodes, and none in an ordinary week
 	$(STAGE) "alerts" scripts/test-tools $(SLOW_TESTS) --test real alerts::
 
+pages: test-tools ## With Prometheus and Alertmanager: each incident is one page, and ordinary work is none
+	$(STAGE) "pages" env PATH="$$PATH:$$(scripts/prometheus --alertmanager)" $(SLOW_TESTS) --test real paging:: --test-threads 6 --success-output immediate
+
 arm64: programs ## Build the SDKs for arm64, too, and run the manual's C example under qemu-user
 	@$(MAKE) --no-print-directory packages MACHINE=aarch64
 	$(STAGE) "tools" scripts/setup sdk-test aarch64

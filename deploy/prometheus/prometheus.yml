@@ -7,6 +7,12 @@ global:
 rule_files:
   - rules.yml
 
+# The Alertmanager that has alertmanager.yml.
+alerting:
+  alertmanagers:
+    - static_configs:
+        - targets: ["localhost:9093"]
+
 scrape_configs:
   # Each job is one cluster. The rules need a job name that begins with `leasehold`. A second cluster
   # needs a second job.

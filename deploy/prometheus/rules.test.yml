@@ -91,6 +91,7 @@ tests:
     interval: 10s
     input_series:
       - { series: 'leasehold_ready{job="leasehold",instance="east"}', values: '1x10 0x30' }
+      - { series: 'leasehold_ready{job="leasehold",instance="west"}', values: '1x40' }
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 4m
@@ -176,7 +177,7 @@ tests:
       - expr: ALERTS{alertstate="firing",severity="critical"}
         eval_time: 8m
         exp_samples:
-          - { labels: 'ALERTS{alertname="LeaseholdNoLeader",alertstate="firing",severity="critical",job="leasehold",instance="west"}', value: 1 }
+          - { labels: 'ALERTS{alertname="LeaseholdNoService",alertstate="firing",severity="critical",job="leasehold"}', value: 1 }
 
   - name: LeaseholdUnitsStranded instead of the alerts on units that time frees
     interval: 10s
@@ -200,7 +201,7 @@ tests:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 3m
         exp_samples:
-          - { labels: 'ALERTS{alertname="LeaseholdNoLeader",alertstate="firing",severity="critical",job="leasehold",instance="east"}', value: 1 }
+          - { labels: 'ALERTS{alertname="LeaseholdNoLeader",alertstate="firing",severity="warning",job="leasehold",instance="east"}', value: 1 }
 
   - name: LeaseholdManyLeaderChanges at the fourth, the first of which made the counter
     interval: 10s
@@ -282,8 +283,8 @@ tests:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 45m
         exp_samples:
-          - { labels: 'ALERTS{alertname="LeaseholdDataFilesDamaged",alertstate="firing",severity="critical",job="leasehold",instance="east"}', value: 1 }
-          - { labels: 'ALERTS{alertname="LeaseholdDataFilesDamaged",alertstate="firing",severity="critical",job="leasehold",instance="central"}', value: 1 }
+          - { labels: 'ALERTS{alertname="LeaseholdDataFilesDamaged",alertstate="firing",severity="warning",job="leasehold",instance="east"}', value: 1 }
+          - { labels: 'ALERTS{alertname="LeaseholdDataFilesDamaged",alertstate="firing",severity="warning",job="leasehold",instance="central"}', value: 1 }
 
   - name: LeaseholdClockWrong once for the node whose clock it is, ahead or behind
     interval: 10s
@@ -330,7 +331,7 @@ tests:
         eval_time: 15m
         exp_samples:
           - { labels: 'ALERTS{alertname="LeaseholdDiskSlow",alertstate="firing",severity="warning",job="leasehold",instance="east"}', value: 1 }
-          - { labels: 'ALERTS{alertname="LeaseholdDiskTooSlow",alertstate="firing",severity="critical",job="leasehold",instance="east"}', value: 1 }
+          - { labels: 'ALERTS{alertname="LeaseholdDiskTooSlow",alertstate="firing",severity="warning",job="leasehold",instance="east"}', value: 1 }
 
   # ---- Licenses ----------------------------------------------------------------------------------
   - name: LeaseholdEntitlementMissing, once for the cluster
@@ -343,7 +344,7 @@ tests:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 6m
         exp_samples:
-          - { labels: 'ALERTS{alertname="LeaseholdEntitlementMissing",alertstate="firing",severity="critical",job="leasehold"}', value: 1 }
+          - { labels: 'ALERTS{alertname="LeaseholdEntitlementMissing",alertstate="firing",severity="warning",job="leasehold"}', value: 1 }
 
   - name: LeaseholdPoolExhausted, although a backup set is on standby, and not for units that are kept for a site
     interval: 10s
@@ -424,7 +425,7 @@ tests:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 1m
         exp_samples:
-          - { labels: 'ALERTS{alertname="LeaseholdInvariantViolated",alertstate="firing",severity="critical",job="leasehold",instance="east",books="ledger"}', value: 1 }
+          - { labels: 'ALERTS{alertname="LeaseholdInvariantViolated",alertstate="firing",severity="warning",job="leasehold",instance="east",books="ledger"}', value: 1 }
 
   - name: LeaseholdReplicasDiffer
     interval: 10s
@@ -434,7 +435,7 @@ tests:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 100s
         exp_samples:
-          - { labels: 'ALERTS{alertname="LeaseholdReplicasDiffer",alertstate="firing",severity="critical",job="leasehold",instance="east",member="2"}', value: 1 }
+          - { labels: 'ALERTS{alertname="LeaseholdReplicasDiffer",alertstate="firing",severity="warning",job="leasehold",instance="east",member="2"}', value: 1 }
 
   # ---- Failover ----------------------------------------------------------------------------------
   - name: LeaseholdBackupSetActive by the leader's word
@@ -465,7 +466,7 @@ tests:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 5m
         exp_samples:
-          - { labels: 'ALERTS{alertname="LeaseholdUsageUnsaved",alertstate="firing",severity="critical",job="leasehold",instance="west"}', value: 1 }
+          - { labels: 'ALERTS{alertname="LeaseholdUsageUnsaved",alertstate="firing",severity="warning",job="leasehold",instance="west"}', value: 1 }
 
   - name: LeaseholdUsageWaits at a node that was cut off for more than an hour
     interval: 1m
@@ -529,7 +530,7 @@ tests:
         eval_time: 15m
         exp_samples:
           - { labels: 'ALERTS{alertname="LeaseholdSetEnds",alertstate="firing",severity="warning",job="leasehold",kind="production",feature="cpa",term="contract",from="2027-01-01"}', value: 1 }
-          - { labels: 'ALERTS{alertname="LeaseholdSetEnded",alertstate="firing",severity="critical",job="leasehold",feature="cpa",from="2027-01-01"}', value: 1 }
+          - { labels: 'ALERTS{alertname="LeaseholdSetEnded",alertstate="firing",severity="warning",job="leasehold",feature="cpa",from="2027-01-01"}', value: 1 }
 
   - name: LeaseholdSetEnds alone after a smaller renewal, and after the end of maintenance or of a backup set
     interval: 10s
@@ -671,6 +672,27 @@ tests:
           - { labels: 'ALERTS{alertname="LeaseholdEnginesElsewhere",alertstate="firing",severity="warning",job="leasehold",member_site="east"}', value: 1 }
 
   # ---- Callers -----------------------------------------------------------------------------------
+  - name: LeaseholdNoService while all pods are gone, and no second page for the reports that follow
+    interval: 1m
+    input_series:
+      - { series: 'up{job="leasehold",instance="east"}', values: '1x4 stale _x9 1x15' }
+      - { series: 'leasehold_node_info{job="leasehold",instance="east"}', values: '1x4 stale _x9 1x15' }
+      - { series: 'leasehold_callers_went_without_total{job="leasehold",instance="east",reason="unreachable"}', values: '0x4 stale _x9 0 80x14' }
+      - { series: 'leasehold_callers_harmed{job="leasehold",instance="east",outcome="went_without",reason="unreachable"}', values: '_x16 80x10 stale' }
+    promql_expr_test:
+      - expr: last_over_time(ALERTS{alertstate="firing"}[14m])
+        eval_time: 30m
+        exp_samples: []
+    alert_rule_test:
+      - eval_time: 14m
+        alertname: LeaseholdNoService
+        exp_alerts:
+          - exp_labels: { severity: critical, job: leasehold }
+            exp_annotations:
+              runbook: docs/troubleshooting.md#leaseholdnoservice
+              summary: "Callers of leasehold get no licenses: no node answers"
+              description: Start the nodes that are down, or repair the network. `leasehold status` names other causes.
+
   - name: LeaseholdCallersWentWithout, once for the cluster, with its causes
     interval: 1m
     input_series:

@@ -1,8 +1,11 @@
 # Alerts about a Leasehold cluster. The files *.test.yml show that each alert fires in its failure, and is silent
 # in a healthy cluster.
 #
-# critical: engines can't get licenses, or the counts may be wrong. Act immediately.
-# warning: the cluster works in spite of a fault. Act today.
+# critical: callers are being harmed, or certainly will be soon. Page somebody.
+# warning: a fault or a risk. If it harms callers, a critical alert fires, too. Act today.
+# info: for planning.
+#
+# With alertmanager.yml, one incident is one page.
 #
 # A node makes a counter when it first counts, so `increase` alone misses the first event after a
 # start. Where one event is enough, `x unless x offset 15m` adds the counters that are new; after a
@@ -51,13 +54,61 @@ groups:
   # All nodes have the leader's counts for the whole cluster, so the rules take a maximum, never a sum.
   - name: leasehold-callers
     rules:
+      - alert: LeaseholdNoService
+        # No node runs, none is ready, none can grant, or one without a leader still denies callers after
+        # they could have failed over. Kubernetes drops the targets of dead pods, so a job is remembered for a day.
+        expr: >-
+          group by (job) (
+            (up{job=~"leasehold.*"} or last_over_time(leasehold_node_info[1d])) unless on (job) up == 1
+            or max by (job) (leasehold_ready) == 0
+            or leasehold_without_service_seconds > 0
+            or (
+              leasehold_denials_total{reason="cut_off"} > leasehold_denials_total{reason="cut_off"} offset 30s
+              or increase(leasehold_denials_total{reason="cut_off"}[5m]) > 0
+              and on (job) ALERTS{alertname="LeaseholdNoService",alertstate="firing"}
+            )
+            and on (job, instance) max_over_time(leasehold_server_has_leader[1m]) == 0
+            unless on (job, instance) instance:leasehold_site_drained:leader
+          )
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/troubleshooting.md#leaseholdnoservice
+          summary: >-
+            Callers of {{ $labels.job }} get no licenses:
+            {{ if not (printf "up{job=%q} == 1" $labels.job | query) }}no node answers
+            {{- else if printf "leasehold_server_has_leader{job=%q} == 0" $labels.job | query }}nodes have no leader
+            {{- else }}no node may grant any{{ end }}
+          description: Start the nodes that are down, or repair the network. `leasehold status` names other causes.
+      - alert: LeaseholdEnginesLockedOut
+        expr: min by (job, client) (leasehold_client_certificate_not_after_seconds{role=~"engine.*"}) < time()
+        for: 15s
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/troubleshooting.md#leaseholdengineslockedout
+          summary: "The engines of {{ $labels.client }} get no licenses, because their certificate has expired"
+          description: Give them a new certificate with the same name. They need no restart.
+      # Engines report their failures when such an outage is over. That is no new incident.
+      - record: job:leasehold_ready:paged
+        expr: >-
+          group by (job) (last_over_time(
+            ALERTS{alertname=~"LeaseholdNoService|LeaseholdEnginesLockedOut",alertstate="firing"}[150s]
+          ))
+      - record: job:leasehold_callers_went_without_total:max
+        expr: max by (job) (sum by (job, instance) (leasehold_callers_went_without_total))
+      - record: job:leasehold_calls_lost_license_total:max
+        expr: max by (job) (sum by (job, instance) (leasehold_calls_lost_license_total))
+      # These two fire for new harm, and resolve 5 minutes after the last. To tolerate some, add `> 10` to
+      # the first line.
       - alert: LeaseholdCallersWentWithout
-        # It resolves 5 minutes after the last such caller. To tolerate some, add `> 10` to the first line.
         expr: >-
           max by (job) (sum by (job, instance) (leasehold_callers_harmed{outcome="went_without"}))
           and on (job) (
-            increase(leasehold_callers_went_without_total[5m]) > 0
-            or (leasehold_callers_went_without_total unless leasehold_callers_went_without_total offset 5m) > 0
+            (job:leasehold_callers_went_without_total:max > job:leasehold_callers_went_without_total:max offset 1m
+              or job:leasehold_callers_went_without_total:max > min_over_time(job:leasehold_callers_went_without_total:max[1m]))
+            unless on (job) job:leasehold_ready:paged
+            or job:leasehold_callers_went_without_total:max > min_over_time(job:leasehold_callers_went_without_total:max[5m])
+            and on (job) ALERTS{alertname="LeaseholdCallersWentWithout"}
           )
         labels: { severity: critical }
         annotations:
@@ -70,12 +121,14 @@ groups:
             {{- with .Labels.feature }} of {{ . }}{{ end }}{{ with .Labels.client }} at client {{ . }}{{ end }}.
             {{ end }}`leasehold denials` lists them.
       - alert: LeaseholdCallsLostLicenses
-        # The calls of an engine that has crashed count, too, with the reason `expired`.
         expr: >-
           max by (job) (sum by (job, instance) (leasehold_callers_harmed{outcome="lost_license"}))
           and on (job) (
-            increase(leasehold_calls_lost_license_total[5m]) > 0
-            or (leasehold_calls_lost_license_total unless leasehold_calls_lost_license_total offset 5m) > 0
+            (job:leasehold_calls_lost_license_total:max > job:leasehold_calls_lost_license_total:max offset 1m
+              or job:leasehold_calls_lost_license_total:max > min_over_time(job:leasehold_calls_lost_license_total:max[1m]))
+            unless on (job) job:leasehold_ready:paged
+            or job:leasehold_calls_lost_license_total:max > min_over_time(job:leasehold_calls_lost_license_total:max[5m])
+            and on (job) ALERTS{alertname="LeaseholdCallsLostLicenses"}
           )
         labels: { severity: critical }
         annotations:
@@ -273,7 +326,7 @@ groups:
           )
           unless on (job, instance) instance:leasehold_site_drained:leader
         for: 1m
-        labels: { severity: critical }
+        labels: { severity: warning }
         annotations:
           runbook: docs/troubleshooting.md#leaseholdnoleader
           summary: "{{ $labels.instance }} knows no leader"
@@ -381,7 +434,7 @@ groups:
           histogram_quantile(0.99, rate(leasehold_disk_wal_fsync_duration_seconds_bucket[5m]))
           > 0.5
         for: 1m
-        labels: { severity: critical }
+        labels: { severity: warning }
         annotations:
           runbook: docs/troubleshooting.md#leaseholddisktooslow
           summary: '{{ $labels.instance }} syncs its log in {{ $value | humanizeDuration }} (p99)'
@@ -390,7 +443,7 @@ groups:
         expr: >-
           leasehold_disk_files_lost > 0
           or increase(leasehold_disk_files_repaired_total[1h]) > 0
-        labels: { severity: critical }
+        labels: { severity: warning }
         annotations:
           runbook: docs/troubleshooting.md#leaseholddatafilesdamaged
           summary: "Files in the data directory of {{ $labels.instance }} were emptied, deleted or damaged"
@@ -413,7 +466,7 @@ groups:
       - alert: LeaseholdEntitlementMissing
         expr: max by (job) (leasehold_entitlement_serial) == 0
         for: 5m
-        labels: { severity: critical }
+        labels: { severity: warning }
         annotations:
           runbook: docs/troubleshooting.md#leaseholdentitlementmissing
           summary: "{{ $labels.job }} has no entitlement, so it grants nothing"
@@ -500,7 +553,7 @@ groups:
       - alert: LeaseholdUsageUnsaved
         expr: leasehold_usage_unsaved > 0
         for: 1m
-        labels: { severity: critical }
+        labels: { severity: warning }
         annotations:
           runbook: docs/troubleshooting.md#leaseholdusageunsaved
           summary: "{{ $labels.instance }} can't write down what is used"
@@ -521,7 +574,7 @@ groups:
             is safe on that node's disk.
       - alert: LeaseholdInvariantViolated
         expr: leasehold_invariant_violations_total > 0
-        labels: { severity: critical }
+        labels: { severity: warning }
         annotations:
           runbook: docs/troubleshooting.md#leaseholdinvariantviolated
           summary: "The {{ $labels.books }} of {{ $labels.instance }} contradicts itself"
@@ -530,7 +583,7 @@ groups:
             and report it.
       - alert: LeaseholdReplicasDiffer
         expr: increase(leasehold_replica_divergences_total[5m]) > 0
-        labels: { severity: critical }
+        labels: { severity: warning }
         annotations:
           runbook: docs/troubleshooting.md#leaseholdreplicasdiffer
           summary: "To {{ $labels.instance }} the ledger of node {{ $labels.member }} is another one"
@@ -563,7 +616,7 @@ groups:
             and ignoring (state) leasehold_shortfall_begins_seconds <= time()
           )
         for: 1m
-        labels: { severity: critical }
+        labels: { severity: warning }
         annotations:
           runbook: docs/troubleshooting.md#leaseholdsetended
           summary: "The contract for all {{ $value }} units of {{ $labels.feature }} has ended"
@@ -645,14 +698,6 @@ groups:
           runbook: docs/troubleshooting.md#leaseholdclientcertificateexpires
           summary: "The certificate of {{ $labels.client }} ({{ $labels.role }}) ends at {{ $value | humanizeTimestamp }}"
           description: Renew it. `leasehold certs list` shows which certificates are in use.
-      - alert: LeaseholdEnginesLockedOut
-        expr: min by (job, client) (leasehold_client_certificate_not_after_seconds{role=~"engine.*"}) < time()
-        for: 15s
-        labels: { severity: critical }
-        annotations:
-          runbook: docs/troubleshooting.md#leaseholdengineslockedout
-          summary: "The engines of {{ $labels.client }} get no licenses, because their certificate has expired"
-          description: Give them a new certificate with the same name. They need no restart.
 
   # Only the leader has these metrics. A caller who is denied at a cap raises no alert, because you set that cap.
   - name: leasehold-tenants

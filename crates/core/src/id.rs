@@ -80,6 +80,19 @@ impl TenantId {
     pub const NONE: Self = Self(0);
     /// The tenant `default`.
     pub const DEFAULT: Self = Self(1);
+    const UNDECLARED_BIT: u32 = 1 << 31;
+
+    /// The account for this tenant's usage by calls that named an undeclared tenant.
+    #[must_use]
+    pub fn undeclared_account(self) -> Self {
+        Self(self.0 | Self::UNDECLARED_BIT)
+    }
+
+    /// The tenant to which this account belongs.
+    #[must_use]
+    pub fn owner(self) -> Self {
+        Self(self.0 & !Self::UNDECLARED_BIT)
+    }
 }
 
 impl PoolId {

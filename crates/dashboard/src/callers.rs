@@ -21,7 +21,7 @@ use crate::pages::PageContext;
 /// concerns about nodes, which often explain them.
 const MAX_SHOWN: usize = 5;
 
-/// The concerns about the last minutes. Lost calls come first.
+/// The concerns about the last minutes. The largest current harm comes first.
 pub(crate) fn recent_concerns(overview: &ClusterOverview) -> Vec<(Subject, Concern)> {
     if let Some(service) = &overview.status.isolated_service {
         let what = to_sentence(&describe_isolated_service(service));
@@ -41,9 +41,13 @@ pub(crate) fn recent_concerns(overview: &ClusterOverview) -> Vec<(Subject, Conce
             return vec![(Subject::Service, Concern::new(Tone::Warn, what, advice))];
         }
     };
-    for (has_lost_license, label, href) in
-        [(true, "Lost calls", "/denials#lost-calls"), (false, "Denials", "/denials#last-denials")]
-    {
+    let is_worst_lost = callers.harmed.first().is_some_and(|worst| worst.has_lost_license);
+    for has_lost_license in [is_worst_lost, !is_worst_lost] {
+        let (label, href) = if has_lost_license {
+            ("Lost calls", "/denials#lost-calls")
+        } else {
+            ("Denials", "/denials#last-denials")
+        };
         let button = || [Button::link(label, href)];
         let mut groups =
             callers.harmed.iter().filter(|group| group.has_lost_license == has_lost_license);
@@ -70,7 +74,9 @@ pub(crate) fn recent_concerns(overview: &ClusterOverview) -> Vec<(Subject, Conce
 
 /// Callers who found a feature exhausted belong to that incident. Lost calls always get their own.
 pub(crate) fn harm_subject(group: &v1::HarmedCalls) -> Subject {
-    let is_exhausted = group.reason == v1::Reason::Exhausted as u32 && !group.feature.is_empty();
+    let is_exhausted = group.reason == v1::Reason::Exhausted as u32
+        && group.rule == 0
+        && !group.feature.is_empty();
     if is_exhausted && !group.has_lost_license {
         Subject::Feature(group.feature.clone())
     } else {
@@ -116,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lost_calls_come_first_and_hide_neither_denials_nor_an_outage() {
+    fn many_causes_of_lost_calls_hide_neither_denials_nor_an_outage() {
         let lost = v1::HarmedCalls { has_lost_license: true, count: 2, ..Default::default() };
         let denied = v1::HarmedCalls {
             reason: v1::Reason::MaintenanceEnded as u32,

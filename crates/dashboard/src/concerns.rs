@@ -57,10 +57,10 @@ pub(crate) fn collect_all(context: &PageContext) -> Vec<(Subject, Concern)> {
         return vec![(Subject::Other, concern)];
     }
     let by_itself = |concern| (Subject::Other, concern);
-    // Harm to callers comes first, unless a failed site or a missing leader may explain it.
+    // Current harm to callers comes first, unless a failed site or a missing leader may explain it.
     let (mut concerns, effects): (Vec<_>, Vec<_>) = callers::recent_concerns(overview)
         .into_iter()
-        .partition(|(subject, _)| *subject == Subject::Other);
+        .partition(|(subject, concern)| *subject == Subject::Other && concern.tone == Tone::Bad);
     // Without a leader, this node knows nothing new about the others.
     if let Some(leaderless) = &overview.leaderless {
         concerns.push((Subject::Service, no_leader_concern(context, leaderless)));
@@ -461,9 +461,9 @@ fn warning_button(overview: &ClusterOverview, warning: &v1::StatusWarning) -> Op
         WarningKind::Certificate if warning.node_id == overview.status.answering_node => {
             Button::link("Certificates", "/settings#certificates")
         }
-        WarningKind::ReservationShort | WarningKind::PolicyUnconfirmed => {
-            Button::link("Tenants", "/tenants")
-        }
+        WarningKind::ReservationShort
+        | WarningKind::UndeclaredTenant
+        | WarningKind::PolicyUnconfirmed => Button::link("Tenants", "/tenants"),
         WarningKind::Invitation => Button::link("People", "/people"),
         WarningKind::Address | WarningKind::Dependency => diagnostics_button(),
         WarningKind::Certificate

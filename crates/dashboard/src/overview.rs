@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use leasehold_display::describe_lockout;
 use leasehold_display::{
     configured_time_zone, describe_isolated_service, describe_present_outage,
     describe_recent_callers, format_count, format_list, format_local_time, format_rough_duration,
@@ -248,7 +249,11 @@ impl ClusterOverview {
             CallerCondition::Failing => {
                 let verdict = match callers.without_service_for_s {
                     Some(for_s) => to_sentence(&describe_present_outage(for_s)),
-                    None => "Calls are left without licenses.".to_owned(),
+                    None => to_sentence(
+                        describe_lockout(callers)
+                            .as_deref()
+                            .unwrap_or("calls are left without licenses"),
+                    ),
                 };
                 (Tone::Bad, format!("{verdict} {}", self.recent_harm()).trim_end().to_owned())
             }

@@ -4,12 +4,13 @@
 //! A count that is not exact is what the nodes have seen, and the true number may differ. It is
 //! shown as `4?`. An inexact 0 is shown as `?`, because a reader takes any 0 for "none".
 
+use leasehold_wire::v1::PolicyRule;
 use leasehold_wire::v1::{self, CallCount, CallerCondition, DeniedCaller, Reason};
 
 use crate::format_list;
 use crate::{
-    describe_reason, format_count, format_duration, is_intended_denial, policy_rule_name,
-    reason_name,
+    describe_reason, format_count, format_duration, is_intended_denial, is_lost_call,
+    policy_rule_name, reason_name,
 };
 
 /// The footnote of a table that has an inexact count.
@@ -74,14 +75,23 @@ pub fn describe_caller_window(callers: &v1::CallerStatus) -> String {
     format!("in the last {}", format_count(callers.window_s / 60, "minute"))
 }
 
+/// Names the engines that can't connect, whose callers no node can count.
+#[must_use]
+pub fn describe_lockout(callers: &v1::CallerStatus) -> Option<String> {
+    let clients = format_list(&callers.locked_out_clients);
+    (!clients.is_empty()).then(|| {
+        format!("the engines of {clients} get no licenses, because their certificate has expired")
+    })
+}
+
 /// The totals of the last minutes in one sentence, or why they are not known.
 #[must_use]
 pub fn describe_recent_callers(callers: &v1::CallerStatus) -> String {
-    if !callers.locked_out_clients.is_empty() {
-        let clients = format_list(&callers.locked_out_clients);
-        return format!(
-            "the engines of {clients} get no licenses, because their certificate has expired"
-        );
+    if let Some(cause) = describe_lockout(callers) {
+        return cause;
+    }
+    if callers.has_no_licenses {
+        return "no license set is in force, so new calls get no licenses".to_owned();
     }
     if matches!(callers.condition(), CallerCondition::Unknown | CallerCondition::Unspecified) {
         return match callers.age_s {
@@ -137,6 +147,34 @@ pub fn harmed_calls_reason(group: &v1::HarmedCalls) -> Option<Reason> {
     (group.reason != 0).then(|| known.unwrap_or(Reason::Unspecified))
 }
 
+/// The rule of the policy that has denied a group of callers.
+#[must_use]
+pub fn harmed_calls_rule(group: &v1::HarmedCalls) -> PolicyRule {
+    PolicyRule::try_from(group.rule.cast_signed()).unwrap_or_default()
+}
+
+/// What the policy has done to a group of callers, and what an operator can do.
+fn policy_cause_and_advice(group: &v1::HarmedCalls) -> Option<(&'static str, &'static str)> {
+    const CORRECT: &str = "Correct the policy or the engines. `leasehold policy apply --revision N` restores an earlier policy.";
+    Some(match harmed_calls_rule(group) {
+        PolicyRule::TenantNotAllowed => {
+            ("the policy does not let this client name the tenant", CORRECT)
+        }
+        PolicyRule::FeatureNotAllowed => {
+            ("the policy does not allow the tenant this feature", CORRECT)
+        }
+        PolicyRule::CapReached => (
+            "a failed node holds a part of the tenant's cap",
+            "Start or fence that node. `soft_caps` in the policy prevents this.",
+        ),
+        PolicyRule::ReservedForOthers => (
+            "the policy reserves all units that are left for other tenants",
+            "Reserve fewer units, or start the nodes that have failed.",
+        ),
+        PolicyRule::Unspecified | PolicyRule::Evicted | PolicyRule::TooOld => return None,
+    })
+}
+
 /// A group of calls with its feature, client and reason, such as `2 callers went without asr.tier1
 /// (client ivr-2): no unit is free (EXHAUSTED)`.
 #[must_use]
@@ -146,6 +184,11 @@ pub fn describe_harmed_calls(group: &v1::HarmedCalls) -> String {
         "" => String::new(),
         client => format!(" (client {client})"),
     };
+    if let Some(((cause, _), rule)) =
+        policy_cause_and_advice(group).zip(policy_rule_name(harmed_calls_rule(group)))
+    {
+        return format!("{harm}{client}: {cause} ({rule})");
+    }
     let cause = match harmed_calls_reason(group) {
         // The SDK's text for this reason ends with a hint for the engine's developer.
         Some(Reason::NotEntitled) => {
@@ -172,8 +215,11 @@ pub fn harmed_calls_advice(group: &v1::HarmedCalls) -> &'static str {
     if !group.rejection.is_empty() {
         return "Give these engines a new certificate, unless you have revoked theirs on purpose.";
     }
+    if let Some((_, advice)) = policy_cause_and_advice(group) {
+        return advice;
+    }
     let Some(reason) = harmed_calls_reason(group) else {
-        return "Check whether the client's engines have crashed, or can't reach the nodes.";
+        return "Check whether the client's engines hang, or can't reach the nodes.";
     };
     match reason {
         Reason::Exhausted => EXHAUSTED_ADVICE,
@@ -217,6 +263,7 @@ pub fn describe_last_answer(call: &v1::DeniedCheckout) -> String {
         return call.rejection.clone();
     }
     let cause = match (policy_rule_name(call.rule()), call.reason(), call.caller()) {
+        _ if call.is_abandoned => return "abandoned".to_owned(),
         (Some(rule), ..) => rule.replace('_', " "),
         (None, Reason::Unspecified, DeniedCaller::LostLicense) => {
             return "not renewed in time".to_owned();
@@ -269,10 +316,11 @@ pub struct DenialTotals {
     pub undecided: u64,
     /// Callers of which the nodes can't tell whether they got a license.
     pub unknown: u64,
-    /// Callers that a cap or an access rule has denied, and that got no license later. Like
-    /// `evicted`, they are in no other sum.
+    /// Callers that a full cap or a reservation has denied, and that got no license later. Like
+    /// `evicted` and `abandoned`, they are in no other sum.
     pub denied_by_policy: u64,
     pub evicted: u64,
+    pub abandoned: u64,
     /// Whether older rows may be missing, because a list has reached its limit.
     pub is_cut: bool,
 }
@@ -288,6 +336,7 @@ impl DenialTotals {
             .partition(|row| is_intended_denial(row) && row.caller() != DeniedCaller::GotItLater);
         let evicted =
             response.lost_calls.iter().filter(|row| is_intended_denial(row)).count() as u64;
+        let abandoned = response.lost_calls.iter().filter(|row| row.is_abandoned).count() as u64;
         let count = |callers: &[DeniedCaller]| {
             others.iter().filter(|row| callers.contains(&row.caller())).count() as u64
         };
@@ -304,7 +353,7 @@ impl DenialTotals {
         let longest = response.denials.len().max(response.lost_calls.len());
         Self {
             lost_calls: CallCount {
-                count: response.lost_calls.len() as u64 - evicted,
+                count: response.lost_calls.iter().filter(|row| is_lost_call(row)).count() as u64,
                 is_exact: is_complete && !response.are_lost_calls_uncertain,
             },
             went_without: CallCount {
@@ -318,6 +367,7 @@ impl DenialTotals {
             unknown,
             denied_by_policy: by_policy.len() as u64,
             evicted,
+            abandoned,
             is_cut: longest >= limit.min(ROWS_KEPT_BY_A_NODE) as usize,
         }
     }

@@ -19,10 +19,22 @@ pub fn policy_rule_name(rule: PolicyRule) -> Option<String> {
     (rule != PolicyRule::Unspecified).then(|| leasehold_client::rule_name(rule))
 }
 
-/// Whether operators have asked for this denial, so that more licenses would not have helped.
+/// Whether operators have asked for this denial, by a full cap, a reservation or an eviction.
 #[must_use]
 pub fn is_intended_denial(call: &v1::DeniedCheckout) -> bool {
-    !matches!(call.rule(), PolicyRule::Unspecified | PolicyRule::ReservedForOthers)
+    match call.rule() {
+        PolicyRule::CapReached | PolicyRule::ReservedForOthers => !call.is_below_limit,
+        PolicyRule::Evicted | PolicyRule::TooOld => true,
+        PolicyRule::Unspecified | PolicyRule::TenantNotAllowed | PolicyRule::FeatureNotAllowed => {
+            false
+        }
+    }
+}
+
+/// Whether a row of `lost_calls` counts as one, because it was neither evicted nor abandoned.
+#[must_use]
+pub fn is_lost_call(call: &v1::DeniedCheckout) -> bool {
+    !call.is_abandoned && !is_intended_denial(call)
 }
 
 /// Why a dry run was denied. It names the key of the policy that is the cause.

@@ -21,14 +21,15 @@ pub use audit::{
 pub use callers::{
     CALL_AGE_NOTE, DenialTotals, EXHAUSTED_ADVICE, INEXACT_COUNT_NOTE, UNLISTED_CALLS_NOTE,
     caller_condition_name, describe_caller_window, describe_harmed_calls, describe_last_answer,
-    describe_outage, describe_present_outage, describe_recent_callers, format_call_count,
-    format_engine_instance, format_seconds, harmed_calls_advice, harmed_calls_reason,
-    history_lost_calls, history_went_without, known_call_count,
+    describe_lockout, describe_outage, describe_present_outage, describe_recent_callers,
+    format_call_count, format_engine_instance, format_seconds, harmed_calls_advice,
+    harmed_calls_reason, harmed_calls_rule, history_lost_calls, history_went_without,
+    known_call_count,
 };
 pub use denials::{
     denied_caller_name, describe_denied_caller, describe_dry_run_denial, describe_dry_run_tenant,
-    describe_expectation, describe_obstacle, describe_reason, is_intended_denial, policy_rule_name,
-    reason_name,
+    describe_expectation, describe_obstacle, describe_reason, is_intended_denial, is_lost_call,
+    policy_rule_name, reason_name,
 };
 pub use diagnostics::{diagnostic_result_name, diagnostic_step_label, diagnostic_step_name};
 pub use format::{

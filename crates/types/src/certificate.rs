@@ -143,12 +143,12 @@ mod tests {
     const DAY_S: u64 = 24 * HOUR_S;
 
     #[test]
-    fn a_warning_lasts_for_a_quarter_of_the_lifetime_and_at_most_two_weeks() {
+    fn a_warning_lasts_for_a_quarter_of_the_lifetime_and_at_most_30_days() {
         for (lifetime_s, warning_s) in [
             (DAY_S, 6 * HOUR_S),
             (28 * DAY_S, 7 * DAY_S),
-            (90 * DAY_S, 14 * DAY_S),
-            (3_650 * DAY_S, 14 * DAY_S),
+            (120 * DAY_S, 30 * DAY_S),
+            (3_650 * DAY_S, 30 * DAY_S),
         ] {
             let expiry = CertificateExpiry::from_validity(DAY_S, DAY_S + lifetime_s);
             let from_s = expiry.ends_s - warning_s;

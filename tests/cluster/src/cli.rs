@@ -58,12 +58,15 @@ pub async fn run_engine_cli(cluster: &mut Cluster, id: u64, arguments: &[&str]) 
     let engine_address = cluster.layout(id).ports.engines.to_string();
     // The first two arguments are `--ca FILE`. The client certificate follows them.
     let ca_option = cluster.certificate_options("admin").into_iter().take(2);
+    let (own, program) =
+        arguments.split_at(arguments.iter().take_while(|word| **word != "--").count());
     capture_output(
         Command::new(leasehold_program())
-            .args(arguments)
+            .args(own)
             .arg("--engines")
             .arg(engine_address)
-            .args(ca_option),
+            .args(ca_option)
+            .args(program),
     )
     .await
 }

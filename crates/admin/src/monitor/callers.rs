@@ -11,6 +11,7 @@ use leasehold_core::activity::CallFailure;
 use leasehold_core::grantor::message::DenialKind;
 use leasehold_core::id::FeatureId;
 use leasehold_core::ledger::Ledger;
+use leasehold_core::tenants::PolicyRule;
 use leasehold_core::usage::history::{CallerHealth, HarmedCalls};
 use leasehold_wire::v1::{self, CallerCondition};
 use metrics::{counter, gauge};
@@ -103,7 +104,11 @@ fn publish_causes(harmed: &[HarmedCalls]) {
         for (index, group) in groups.enumerate() {
             let (reason, feature, client) = if index < MAX_CAUSES - 1 {
                 let feature = group.feature.as_ref().map_or("", FeatureId::as_str);
-                (reason_label(failure, group.reason), feature, group.client.as_str())
+                (
+                    group.rule.map_or(reason_label(failure, group.reason), PolicyRule::as_str),
+                    feature,
+                    group.client.as_str(),
+                )
             } else {
                 ("other", "", "")
             };
@@ -181,7 +186,7 @@ mod tests {
 
     fn group(failure: CallFailure, client: &str, count: u64) -> HarmedCalls {
         let client = ShortText::from_text_lossy(client);
-        HarmedCalls { failure, reason: None, feature: None, client, count, last_s: 0 }
+        HarmedCalls { failure, reason: None, feature: None, client, count, last_s: 0, rule: None }
     }
 
     #[test]

@@ -4,7 +4,8 @@
 //! A background task scans the grantor's checkout table page by page. The monitor publishes the last
 //! result on each tick, and never waits for a scan.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use foldhash::HashMap;
@@ -21,12 +22,17 @@ use super::publish::{ms_to_seconds, text_label};
 const MIN_SCAN_PAUSE: Duration = Duration::from_secs(10);
 /// A scan that took seconds has mostly waited, for example in a paused process.
 const MAX_SCAN_PAUSE: Duration = Duration::from_secs(300);
+/// Each address makes new series, and short-lived engines have ever new addresses. So only this many get a
+/// label of their own. Further ones get it for a checkout that is old enough to be a leak.
+const MAX_ADDRESSES: usize = 8;
+const SUSPICIOUS_AGE_MS: u64 = 3_600_000;
 
 pub(super) struct OldestCheckouts {
     due: Instant,
     /// The scan in flight. It returns how long it took, too.
     scan: Option<JoinHandle<(Option<Vec<OldestCheckout>>, Duration)>>,
     last_result: Vec<OldestCheckout>,
+    labeled_addresses: BTreeSet<IpAddr>,
 }
 
 struct OldestCheckout {
@@ -48,7 +54,12 @@ struct AgedCall {
 
 impl Default for OldestCheckouts {
     fn default() -> Self {
-        Self { due: Instant::now(), scan: None, last_result: Vec::new() }
+        Self {
+            due: Instant::now(),
+            scan: None,
+            last_result: Vec::new(),
+            labeled_addresses: BTreeSet::new(),
+        }
     }
 }
 
@@ -58,7 +69,7 @@ impl OldestCheckouts {
     pub(super) async fn refresh(&mut self, context: &NodeContext) {
         if let Some(finished) = self.scan.take_if(|task| task.is_finished()) {
             let (result, took) = finished.await.unwrap_or_default();
-            self.last_result = result.unwrap_or_default();
+            self.set_result(result.unwrap_or_default());
             self.due = Instant::now() + (100 * took).clamp(MIN_SCAN_PAUSE, MAX_SCAN_PAUSE);
         }
         if self.scan.is_none() && self.due <= Instant::now() {
@@ -70,15 +81,33 @@ impl OldestCheckouts {
         }
     }
 
+    fn set_result(&mut self, result: Vec<OldestCheckout>) {
+        for engine in result.iter().flat_map(|oldest| &oldest.engine) {
+            if self.labeled_addresses.len() < MAX_ADDRESSES {
+                self.labeled_addresses.insert(engine.key.address);
+            }
+        }
+        self.last_result = result;
+    }
+
+    /// The labels `client` and `address`. A client without a name is its address.
+    fn engine_labels(&self, engine: &EngineProcess, age_ms: u64) -> [String; 2] {
+        let is_labeled =
+            age_ms >= SUSPICIOUS_AGE_MS || self.labeled_addresses.contains(&engine.key.address);
+        let client =
+            (is_labeled || engine.key.client.is_named()).then(|| text_label(engine.name.as_str()));
+        let address = is_labeled.then(|| engine.key.address.to_string());
+        [client, address].map(|label| label.unwrap_or_else(|| "other".to_owned()))
+    }
+
     pub(super) fn publish(&self, now: Moment) {
         for OldestCheckout { feature, age_ms, scanned_at, engine } in &self.last_result {
-            let client = engine.as_ref().map(|engine| text_label(engine.name.as_str()));
-            let address = engine.as_ref().map(|engine| engine.key.address.to_string());
-            let labels = [
-                ("feature", feature.to_string()),
-                ("client", client.unwrap_or_default()),
-                ("address", address.unwrap_or_default()),
-            ];
+            let [client, address] = engine
+                .as_ref()
+                .map(|engine| self.engine_labels(engine, *age_ms))
+                .unwrap_or_default();
+            let labels =
+                [("feature", feature.to_string()), ("client", client), ("address", address)];
             gauge!("leasehold_checkout_oldest_age_seconds", &labels)
                 .set(ms_to_seconds(age_ms.saturating_add(now.since(*scanned_at))));
         }
@@ -123,4 +152,40 @@ async fn scan(context: &NodeContext) -> Option<Vec<OldestCheckout>> {
         }
     });
     Some(oldest.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use leasehold_core::grantor::EngineKey;
+    use leasehold_core::id::ShortText;
+
+    use super::*;
+    use crate::monitor::tests::render_series;
+
+    #[test]
+    fn short_lived_engines_share_a_series_but_a_leak_names_its_machine() {
+        let mut oldest = OldestCheckouts::default();
+        let mut series_of = |host, age_ms| {
+            let key = EngineKey {
+                client: ClientId::from_name("ivr"),
+                address: [10, 0, 0, host].into(),
+                instance: None,
+            };
+            let engine = Some(EngineProcess {
+                key,
+                name: ShortText::from_text_lossy("ivr"),
+                sdk_version: ShortText::default(),
+            });
+            oldest.set_result(vec![OldestCheckout {
+                feature: "cpa".parse().unwrap(),
+                age_ms,
+                scanned_at: Moment(0),
+                engine,
+            }]);
+            render_series(|| oldest.publish(Moment(0))).into_iter().collect::<String>()
+        };
+        let series: BTreeSet<String> = (0..100).map(|host| series_of(host, 1_000)).collect();
+        assert_eq!(series.len(), MAX_ADDRESSES + 1);
+        assert!(series_of(200, SUSPICIOUS_AGE_MS).contains("10.0.0.200"));
+    }
 }

@@ -6,14 +6,12 @@ use leasehold_core::ledger::command::Command;
 use leasehold_core::ledger::{Ledger, OUTAGES_LEVEL, RecordedOutage};
 use leasehold_core::usage::history::{CallerHealth, HEALTH_WINDOW_S, HarmedCalls, MIN_OUTAGE_S};
 use leasehold_node::actors::node_context::NodeContext;
-use leasehold_node::services::licensing::wire_reason;
+use leasehold_node::services::licensing::{wire_reason, wire_rule};
 use leasehold_wire::v1::{self, CallerCondition};
 use tonic::{Request, Status};
 
 use super::orders::{commit_order, parse_order, wait_until_applied};
 
-/// Callers are failing if one was harmed within this time.
-const FAILING_WITHIN_S: u64 = 60;
 /// The counts are stale after this time. The leader waits up to 7 s for a node that has gone silent.
 pub(crate) const MAX_AGE_S: u64 = 20;
 /// How many groups of calls, and how many outages, the status lists.
@@ -29,6 +27,8 @@ pub(crate) fn caller_status(
     let mut open_outages: Vec<v1::ServiceOutage> = open.rev().map(wire_outage).collect();
     let open_outage_count = open_outages.len() as u64;
     open_outages.truncate(MAX_LISTED);
+    let has_no_licenses =
+        !ledger.pools().values().any(|pool| ledger.sets().check_grantable(&pool.spec).is_ok());
     let mut status = v1::CallerStatus {
         condition: CallerCondition::Unknown.into(),
         window_s: HEALTH_WINDOW_S,
@@ -48,19 +48,19 @@ pub(crate) fn caller_status(
     let without_service_s =
         health.without_service_from_s.map(|from_s| health.as_of_s.saturating_sub(from_s));
     status.without_service_for_s = without_service_s.filter(|for_s| *for_s >= MIN_OUTAGE_S);
-    let last_harm_s = harmed.iter().map(|group| group.last_s).max();
-    status.set_condition(match last_harm_s {
+
+    status.set_condition(match harmed.first() {
         _ if !is_fresh => CallerCondition::Unknown,
-        _ if status.without_service_for_s.is_some() => CallerCondition::Failing,
-        Some(at_s) if health.as_of_s.saturating_sub(at_s) <= FAILING_WITHIN_S => {
-            CallerCondition::Failing
-        }
+        _ if has_no_licenses || status.without_service_for_s.is_some() => CallerCondition::Failing,
+        Some(worst) if health.is_current(worst) => CallerCondition::Failing,
         Some(_) => CallerCondition::Recovered,
         None => CallerCondition::Served,
     });
     v1::CallerStatus {
         age_s: Some(age_s),
         granted: health.granted(),
+        abandoned: health.abandoned(),
+        has_no_licenses: has_no_licenses && is_fresh,
         went_without: count(CallFailure::Denied),
         lost_license: count(CallFailure::LostLicense),
         harmed: harmed.iter().take(MAX_LISTED).map(wire_harmed).collect(),
@@ -141,5 +141,6 @@ fn wire_harmed(group: &HarmedCalls) -> v1::HarmedCalls {
         count: group.count,
         last_unix_s: group.last_s.cast_signed(),
         rejection: String::new(),
+        rule: i32::from(wire_rule(group.rule)).unsigned_abs(),
     }
 }

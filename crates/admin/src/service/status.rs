@@ -301,6 +301,7 @@ fn collect_warnings(
             recovery::old_backup_warning(ledger).filter(|_| sources.purpose == Purpose::Production),
         )
         .chain(super::tenants::warnings::collect(ledger))
+        .chain(super::tenants::warnings::undeclared_tenants(ledger, live.reports.values().copied()))
         .chain(clocks::warnings(replica, sources.now, &sources.summed.reports))
         .chain(warnings::certificates_of_others(ledger, sources.node, &sources.summed.reports))
         .chain(sources.access_reports(ledger).warnings(ledger))

@@ -78,12 +78,14 @@ impl TenantUsageService {
             }
             let mut month_name = month.map(|first_day| first_day.to_string()).unwrap_or_default();
             month_name.truncate("2026-12".len());
-            let shares = match only_tenant {
+            let divide = |usage: &TenantUsage| match only_tenant {
                 Some(tenant) => [(request.tenant.clone(), usage.of(tenant))].into(),
                 None if request.by_tenant => self.by_tenant_name(usage),
                 None => [(String::new(), usage.sum())].into(),
             };
-            for (tenant, share) in shares {
+            let mut undeclared_shares = divide(&usage.undeclared());
+            for (tenant, share) in divide(usage) {
+                let undeclared = undeclared_shares.remove(&tenant).unwrap_or_default();
                 response.rows.extend(share.rows().map(|(feature, kind, counts)| {
                     v1::UsageOfMonth {
                         month: month_name.clone(),
@@ -91,6 +93,7 @@ impl TenantUsageService {
                         feature: feature.to_string(),
                         set_kind: wire_set_kind(kind).into(),
                         counted: by_counter_name(counts),
+                        undeclared: by_counter_name(&undeclared.get(feature, kind)),
                     }
                 }));
             }
@@ -108,7 +111,8 @@ impl TenantUsageService {
     fn by_tenant_name(&self, usage: &TenantUsage) -> BTreeMap<String, UsageCounts> {
         let ids: BTreeSet<TenantId> = usage.rows().map(|(id, ..)| id).collect();
         let names: BTreeMap<TenantId, TenantName> = self.context.consensus.read(|replica| {
-            let with_name = |id: &TenantId| Some((*id, replica.ledger.tenant_name(*id)?.clone()));
+            let with_name =
+                |id: &TenantId| Some((*id, replica.ledger.tenant_name(id.owner())?.clone()));
             ids.iter().filter_map(with_name).collect()
         });
         let mut shares: BTreeMap<String, UsageCounts> = BTreeMap::new();

@@ -35,7 +35,12 @@ impl ClientMachine {
         let Some(session) = self.sessions.get_mut(&key) else { return };
         let SessionStage::Asking(asking) = &mut session.stage else { return };
         if asking.deadline_ms <= now_ms {
-            self.failures.add_given_up(now_ms, asking, &session.terms.lines);
+            self.failures.add_given_up(
+                now_ms,
+                asking,
+                &session.terms.lines,
+                session.in_flight_rpc.is_some(),
+            );
             let error = match asking.last_denial.take() {
                 Some(denial) => CheckoutError::Denied(denial),
                 None => CheckoutError::Unavailable {
@@ -165,6 +170,7 @@ impl ClientMachine {
                 asking.next_try_ms.min(asking.deadline_ms),
                 asking,
                 &session.terms.lines,
+                session.in_flight_rpc.is_some(),
             );
         }
         self.abandon_requests(key);

@@ -64,16 +64,20 @@ impl ClientMachine {
 
 impl FailureOutbox {
     /// Records a checkout that ends without a license, unless a node's denial says that already.
+    /// A request in flight may still be granted, which the nodes would take for a served caller.
     pub(super) fn add_given_up(
         &mut self,
         now_ms: u64,
         asking: &AskingStage,
         lines: &[CheckoutLine],
+        is_in_flight: bool,
     ) {
         let reason = asking.last_denial.as_ref().map(|denial| denial.reason);
-        if reason.is_some_and(|reason| {
-            verdict::for_checkout(reason) == CheckoutVerdict::DeniedEverywhere
-        }) {
+        if !is_in_flight
+            && reason.is_some_and(|reason| {
+                verdict::for_checkout(reason) == CheckoutVerdict::DeniedEverywhere
+            })
+        {
             return;
         }
         let failure = EngineFailure {

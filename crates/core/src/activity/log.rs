@@ -6,10 +6,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
+use super::LeftCall;
 use super::{
     Activity, ActivityCursor, ActivityPage, ActivityRequest, ActivitySnapshot, CallKey,
     NodeStanding,
 };
+use crate::id::Epoch;
 use crate::id::{CheckoutId, PoolId, ProcessId};
 use crate::time::Moment;
 use crate::usage::history::MIN_OUTAGE_S;
@@ -125,6 +127,15 @@ impl ActivityLog {
         if self.pools.values().any(|level| level.units > 0) {
             self.push(now, Activity::CallsDropped);
         }
+        self.pools.clear();
+    }
+
+    /// Records a planned stop. `calls` are all that are in use, or `None` if they are too many.
+    pub(crate) fn record_stop(&mut self, now: Moment, epoch: Epoch, calls: Option<Vec<LeftCall>>) {
+        if calls.is_none() {
+            self.drop_calls(now);
+        }
+        self.push(now, Activity::Stopped { epoch, calls: calls.unwrap_or_default() });
         self.pools.clear();
     }
 
@@ -277,6 +288,7 @@ fn estimate_bytes(activity: &Activity) -> usize {
     let heap_bytes = match activity {
         Activity::Granted { requests, .. } => requests.len() * size_of::<CallKey>(),
         Activity::Failed { .. } => CALL_RECORD_BYTES,
+        Activity::Stopped { calls, .. } => calls.len() * size_of::<LeftCall>(),
         Activity::InUse { .. }
         | Activity::Standing(_)
         | Activity::CallsDropped
@@ -285,6 +297,7 @@ fn estimate_bytes(activity: &Activity) -> usize {
         | Activity::DeniedAgain { .. }
         | Activity::Replacement { .. }
         | Activity::TakenOver { .. }
+        | Activity::CheckedIn { .. }
         | Activity::Duplicated { .. } => 0,
     };
     size_of::<(u64, Activity)>() + heap_bytes

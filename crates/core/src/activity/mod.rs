@@ -21,13 +21,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub(crate) use log::ActivityLog;
-pub(crate) use recent_calls::RecentCalls;
+pub(crate) use recent_calls::{CallQueue, RecentCalls};
 pub(crate) use repeats::{DenialRepeats, Repeat};
 use serde::{Deserialize, Serialize};
 
 use crate::grantor::message::{DenialKind, FeatureUnits};
 use crate::id::{
-    CheckoutId, FeatureId, NodeId, PoolId, ProcessId, RequestId, ShortText, SiteName, TenantId,
+    CheckoutId, Epoch, FeatureId, NodeId, PoolId, ProcessId, RequestId, ShortText, SiteName,
+    TenantId,
 };
 use crate::ledger::is_default;
 use crate::tenants::PolicyRule;
@@ -35,6 +36,8 @@ use crate::tenants::PolicyRule;
 /// A denied caller went without a license if no node grants its request id within this time after
 /// its last denial. Clients retry after 5 s at the latest.
 pub const RETRY_WINDOW_MS: u64 = 10_000;
+/// If a hedged request waits at two nodes and both grant it, the engine returns the *surplus* grant within this time.
+pub(crate) const SURPLUS_GRANT_MS: u64 = 250;
 
 /// A 64-bit fingerprint of a request id or of a checkout id. The log has one for each grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -98,14 +101,31 @@ pub struct CallRecord {
     /// Set if the policy or an eviction is the cause. At a cap, the units are those of the tenant.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rule: Option<PolicyRule>,
+    /// The cap or reservation in `rule` was not really full: a failed node held a part of it, or the policy
+    /// leaves the tenant no unit at all.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_below_limit: bool,
+    /// The checkout expired at a healthy node, and no engine has missed it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_abandoned: bool,
 }
 
 impl CallRecord {
-    /// Whether operators have asked for this failure, by an access rule, a cap or an eviction. Such
-    /// a call is listed, but counts neither as harm nor as demand for licenses.
+    /// Whether operators have asked for this failure, by a full cap, a reservation or an eviction. A denial by
+    /// an access rule is not intended: either the policy or the engine has a mistake.
     #[must_use]
     pub fn is_intended(&self) -> bool {
-        self.rule.is_some_and(|rule| !rule.shows_demand())
+        match self.rule {
+            Some(PolicyRule::CapReached | PolicyRule::ReservedForOthers) => !self.is_below_limit,
+            Some(PolicyRule::Evicted | PolicyRule::TooOld) => true,
+            Some(PolicyRule::TenantNotAllowed | PolicyRule::FeatureNotAllowed) | None => false,
+        }
+    }
+
+    /// Whether the call is only listed, and counts neither as harm nor as a lack of units.
+    #[must_use]
+    pub fn is_harmless(&self) -> bool {
+        self.is_intended() || self.is_abandoned
     }
 
     /// The feature under which the call is counted, so that a sum over features has it once.
@@ -199,6 +219,28 @@ pub enum Activity {
         checkout: CheckoutId,
         at: NodeId,
     },
+    /// The node has stopped as planned, and this lease was its last. Needs format level 4.
+    Stopped {
+        epoch: Epoch,
+        /// Empty if there were too many. [`Activity::CallsDropped`] comes first then.
+        calls: Vec<LeftCall>,
+    },
+    /// An engine has checked in a call that did not run here, or a surplus grant, with a receipt of node `from`.
+    /// Needs format level 4.
+    CheckedIn {
+        checkout: CheckoutId,
+        from: NodeId,
+    },
+}
+
+/// A running call of a node that has stopped. It is in use until it moves, ends or expires.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeftCall {
+    pub key: CallKey,
+    pub tenant: TenantId,
+    pub units: Vec<(PoolId, u64)>,
+    /// The rest of its lifetime at the stop.
+    pub left_ms: u64,
 }
 
 /// A position in the log of one process.

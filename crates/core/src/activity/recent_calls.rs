@@ -2,25 +2,31 @@
 //! replaces it when the leader's verdict arrives. All nodes get all verdicts, so a decided call
 //! outlives the node that saw it.
 
-use std::cmp::max_by_key;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use super::{CallFailure, CallKey, CallOutcome, CallRecord};
+use crate::id::TenantId;
 
 /// How many calls of each kind of failure are stored. They take a few hundred kilobytes.
 const MAX_CALLS: usize = 1_000;
 
 #[derive(Debug, Default)]
-pub(crate) struct RecentCalls(BTreeMap<CallFailure, CallQueue>);
+pub(crate) struct RecentCalls(BTreeMap<CallFailure, CallQueue<MAX_CALLS>>);
 
+/// A fair queue: when it is full, the longest *flow* loses its oldest call. So a dialer at its cap can't push
+/// out the callers of other tenants.
 #[derive(Debug, Default)]
-struct CallQueue {
-    order: VecDeque<CallKey>,
-    /// Calls that the policy has failed. The longer of the two orders loses its oldest call, so a
-    /// dialer at its cap can't push out the callers of all other tenants.
-    intended_order: VecDeque<CallKey>,
+pub(crate) struct CallQueue<const CAPACITY: usize> {
+    flows: BTreeMap<Flow, VecDeque<CallKey>>,
+    flows_by_length: BTreeSet<(usize, Flow)>,
     calls: BTreeMap<CallKey, Arc<CallRecord>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Flow {
+    is_harmless: bool,
+    tenant: TenantId,
 }
 
 impl RecentCalls {
@@ -49,24 +55,44 @@ impl RecentCalls {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<CallRecord>> {
-        self.0.values().flat_map(|queue| {
-            queue.order.iter().chain(&queue.intended_order).filter_map(|key| queue.calls.get(key))
-        })
+        self.0.values().flat_map(CallQueue::iter)
     }
 }
 
-impl CallQueue {
-    fn insert(&mut self, call: Arc<CallRecord>) {
+impl<const CAPACITY: usize> CallQueue<CAPACITY> {
+    /// Replaces a call with the same key.
+    pub(crate) fn insert(&mut self, call: Arc<CallRecord>) {
         let key = call.key;
-        let order = if call.is_intended() { &mut self.intended_order } else { &mut self.order };
-        if self.calls.insert(key, call).is_none() {
-            order.push_back(key);
+        let flow = Flow { is_harmless: call.is_harmless(), tenant: call.tenant };
+        if self.calls.insert(key, call).is_some() {
+            return;
         }
-        let longer = max_by_key(&mut self.order, &mut self.intended_order, |order| order.len());
-        if self.calls.len() > MAX_CALLS
-            && let Some(oldest) = longer.pop_front()
+        if self.calls.len() > CAPACITY
+            && let Some(&(_, longest)) = self.flows_by_length.last()
+            && let Some(oldest) = self.change_flow(longest, VecDeque::pop_front)
         {
             self.calls.remove(&oldest);
         }
+        self.change_flow(flow, |keys| keys.push_back(key));
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<CallRecord>> {
+        self.flows.values().flatten().filter_map(|key| self.calls.get(key))
+    }
+
+    fn change_flow<T>(
+        &mut self,
+        flow: Flow,
+        change: impl FnOnce(&mut VecDeque<CallKey>) -> T,
+    ) -> T {
+        let keys = self.flows.entry(flow).or_default();
+        self.flows_by_length.remove(&(keys.len(), flow));
+        let result = change(keys);
+        if keys.is_empty() {
+            self.flows.remove(&flow);
+        } else {
+            self.flows_by_length.insert((keys.len(), flow));
+        }
+        result
     }
 }

@@ -2,7 +2,8 @@
 //! machine behind a checkout. A checkout stores only the 4-byte [`EngineSlot`].
 //!
 //! A *client* is the unit of limits: a certificate's name, an IPv4 address or an IPv6 network. It
-//! may stand for a whole fleet. Names and addresses are in no receipt, and not in the ledger.
+//! may stand for a whole fleet. Names and addresses are in no receipt, and in the ledger only
+//! if an operator evicts by them.
 
 use core::net::IpAddr;
 use std::collections::BTreeMap;
@@ -114,8 +115,7 @@ impl Grantor {
 
     #[must_use]
     pub fn engine(&self, slot: EngineSlot) -> Option<&EngineProcess> {
-        let (process, _) = self.engines.entries.get(slot.index()?)?.as_ref()?;
-        Some(process)
+        self.engines.get(slot)
     }
 
     /// Frees some slots that nothing refers to. Call this about twice a second.
@@ -123,6 +123,7 @@ impl Grantor {
         // The expiry check of a checkout touches its engine once in each lifetime.
         let max_idle_ms = 2 * self.catalog.promised().checkout_ttl_ms + WAIT_MS_MAX;
         self.engines.sweep(now, max_idle_ms);
+        self.recent_requests.expire_undeclared(now);
     }
 }
 
@@ -147,6 +148,11 @@ impl CheckoutsByEngine {
 }
 
 impl EngineTable {
+    pub(crate) fn get(&self, slot: EngineSlot) -> Option<&EngineProcess> {
+        let (process, _) = self.entries.get(slot.index()?)?.as_ref()?;
+        Some(process)
+    }
+
     pub(crate) fn touch(&mut self, now: Moment, slot: EngineSlot) {
         if let Some(Some((_, needed_at))) =
             slot.index().and_then(|index| self.entries.get_mut(index))

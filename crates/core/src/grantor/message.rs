@@ -15,6 +15,7 @@
 //! lease.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use leasehold_types::certificate::CertificateExpiry;
 use leasehold_types::client_certificate::AccessReport;
@@ -25,6 +26,7 @@ use super::EngineSlot;
 pub use super::queue::denial::{Denial, DenialKind, InvalidRequestField};
 pub use super::use_by_pool::{PoolUse, UseByPool};
 use crate::entitlement::Date;
+use crate::grantor::RequestKind;
 use crate::id::{
     CheckoutId, ClientId, Epoch, FeatureId, NodeId, PoolId, RequestId, ShortText, SiteName,
     TenantId, TenantName,
@@ -242,6 +244,9 @@ pub struct PolicyReport {
     pub borrowed: BTreeMap<PoolId, Units>,
     /// Units in running calls, for operators. A pool is a reserved part, or stands for shared units.
     pub in_use: Vec<(TenantId, PoolId, u64)>,
+    /// Some recent requests that named an undeclared tenant.
+    #[serde(skip_serializing_if = "is_default")]
+    pub undeclared: Vec<Arc<RequestKind>>,
 }
 
 /// Connections of engines from one address that a node has rejected lately.
@@ -281,7 +286,7 @@ impl GrantorReport {
             pools: UseByPool::default(),
             held_back: BTreeMap::new(),
             peaks: BTreeMap::new(),
-            policy: self.policy.free_parts(),
+            policy: self.policy.for_status(),
             autonomy: AutonomyReport::default(),
             waiting: self.waiting.clone(),
             denied: self.denied.clone(),
@@ -299,11 +304,11 @@ impl GrantorReport {
 }
 
 impl PolicyReport {
-    /// A copy with only the free units of reserved parts. The rest grows with the tenants.
+    /// A copy with only what the status shows. The rest grows with the tenants.
     #[must_use]
-    pub fn free_parts(&self) -> Self {
+    pub fn for_status(&self) -> Self {
         let free = self.free.range(PoolId::ALL_PARTS).map(|(part, units)| (*part, *units));
-        Self { free: free.collect(), ..Self::default() }
+        Self { free: free.collect(), undeclared: self.undeclared.clone(), ..Self::default() }
     }
 }
 

@@ -25,14 +25,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::calls::checkout_moves::CheckoutMove;
 use crate::entitlement::SetKind;
-use crate::grantor::Grantor;
 use crate::grantor::lease::catalog::CatalogCache;
 use crate::grantor::message::{AttributedUsage, Denial, DenialKind, EngineUsage, FeatureUnits};
 use crate::grantor::tenants::reserved_parts::PoolList;
+use crate::grantor::{EngineSlot, Grantor};
 use crate::id::{CheckoutId, ClientId, FeatureId, PoolId, TenantId};
 use crate::ledger::Catalog;
 use crate::limits::OVERRUN_MS_PER_REPORT_MAX;
 use crate::receipt::{Receipt, ReceiptLine};
+use crate::tenants::CallTag;
 use crate::time::{Moment, Now};
 use crate::usage::{CounterValues, MeteredUsage, UsageCounter};
 
@@ -140,7 +141,7 @@ impl Grantor {
         if !self.is_from_own_lineage(presented) {
             return;
         }
-        let tenant = self.tenant_of(presented.client, presented.tag);
+        let tenant = self.account_of(presented);
         let used_ms = until.since(from) + before_move_ms;
         for line in lines {
             let unit_ms = line.units.get().saturating_mul(used_ms);
@@ -161,11 +162,12 @@ impl Grantor {
     /// Counts the work that an engine reports for features of these lines.
     pub(crate) fn count_work(
         &mut self,
+        now: Moment,
         receipt: &Receipt,
         lines: &[ReceiptLine],
         usage: &EngineUsage,
     ) {
-        let tenant = self.tenant_of(receipt.client, receipt.tag);
+        let tenant = self.account_of(receipt);
         for work in &usage.work {
             let has_feature = |line: &&ReceiptLine| {
                 self.catalog.spec(line.pool).is_some_and(|spec| spec.feature == work.feature)
@@ -175,23 +177,29 @@ impl Grantor {
             self.meter.count(tenant, pool, UsageCounter::Syntheses, work.syntheses);
             self.meter.count(tenant, pool, UsageCounter::CpaResults, work.cpa_results);
         }
-        self.count_overrun(tenant, lines, usage.overrun_ms);
-    }
-
-    fn count_overrun(&mut self, tenant: TenantId, lines: &[ReceiptLine], overrun_ms: u64) {
-        if overrun_ms == 0 {
-            return;
-        }
-        let overrun_ms = overrun_ms.min(OVERRUN_MS_PER_REPORT_MAX);
-        self.add_overrun_to_status(lines, overrun_ms);
+        let overrun_ms = usage.overrun_ms.min(OVERRUN_MS_PER_REPORT_MAX);
+        self.add_overrun_to_status(now, receipt, lines, overrun_ms);
         for line in lines {
             self.meter.count(tenant, line.pool, UsageCounter::OverrunMilliseconds, overrun_ms);
         }
     }
 
-    /// Adds an overrun to the counters that operators see. They are not billed.
-    fn add_overrun_to_status(&mut self, lines: &[ReceiptLine], overrun_ms: u64) {
-        if overrun_ms == 0 {
+    fn account_of(&self, receipt: &Receipt) -> TenantId {
+        CallTag { tenant: self.tenant_of(receipt.client, receipt.tag), ..receipt.tag }.account()
+    }
+
+    /// Adds an overrun to the counters that alert operators, unless they have evicted the call themselves.
+    fn add_overrun_to_status(
+        &mut self,
+        now: Moment,
+        receipt: &Receipt,
+        lines: &[ReceiptLine],
+        overrun_ms: u64,
+    ) {
+        if overrun_ms == 0
+            || self.is_listed_as_evicted(receipt.checkout)
+            || self.eviction_denial(now, EngineSlot::default(), receipt).is_some()
+        {
             return;
         }
         self.counters.overrun_ms = self.counters.overrun_ms.saturating_add(overrun_ms);
@@ -217,7 +225,7 @@ impl Grantor {
     ) -> Result<AttributedUsage, DenialKind> {
         let (receipt, tenant) = self.open_reported_receipt(now, client, receipt_bytes)?;
         let overrun_ms = usage.overrun_ms.min(OVERRUN_MS_PER_REPORT_MAX);
-        self.add_overrun_to_status(&receipt.lines, overrun_ms);
+        self.add_overrun_to_status(now.steady, &receipt, &receipt.lines, overrun_ms);
         // A key is `None` if the line's pool is not in the catalog.
         let billing_keys: Vec<Option<(&FeatureId, SetKind)>> =
             receipt.lines.iter().map(|line| self.catalog.billing_key(line.pool)).collect();
@@ -266,7 +274,9 @@ impl Grantor {
         let policy = self.catalog.policy();
         let tenant = self.tenant_of(receipt.client, receipt.tag);
         let may_charge = is_proven || policy.may_act_for(client, tenant);
-        Ok((receipt, if may_charge { tenant } else { policy.default_tenant(client) }))
+        let account =
+            if may_charge { self.account_of(&receipt) } else { policy.default_tenant(client) };
+        Ok((receipt, account))
     }
 
     /// Counts a denial. Usage is kept separately for production and backup sets, but a request
@@ -327,7 +337,7 @@ impl Grantor {
         ) {
             return;
         }
-        self.count_work(receipt, &receipt.lines, usage);
+        self.count_work(now.steady, receipt, &receipt.lines, usage);
     }
 }
 

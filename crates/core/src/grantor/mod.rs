@@ -91,6 +91,8 @@ pub use status::{FeatureCounters, GrantorCounters, GrantorStatus};
 use tenants::ledger_clock::LedgerClock;
 use tenants::permit_queue::PermitQueue;
 use tenants::permits::PermitAccount;
+use tenants::recent_requests::RecentRequests;
+pub use tenants::recent_requests::{RecentRequest, RequestKind};
 use tenants::tenant_units::TenantUnits;
 use units::headroom::HeadroomState;
 use units::operation_queue::OperationQueue;
@@ -149,6 +151,7 @@ pub struct Grantor {
     engines: EngineTable,
     activity: ActivityLog,
     recent_calls: RecentCalls,
+    recent_requests: RecentRequests,
     denial_repeats: DenialRepeats,
     /// Where the checkouts run of which this node has only a stale copy.
     continued_at: BTreeMap<CheckoutId, NodeId>,
@@ -197,6 +200,7 @@ impl Grantor {
             engines: EngineTable::default(),
             activity: ActivityLog::default(),
             recent_calls: RecentCalls::default(),
+            recent_requests: RecentRequests::default(),
             denial_repeats: DenialRepeats::default(),
             continued_at: BTreeMap::new(),
             grant_repeated_at: BTreeMap::new(),

@@ -10,12 +10,12 @@ use std::sync::Arc;
 
 use crate::activity::{
     Activity, ActivityPage, ActivityRequest, CallFailure, CallKey, CallOutcome, CallRecord,
-    Evidence, NodeStanding, Repeat, StaleCopy,
+    Evidence, LeftCall, NodeStanding, Repeat, SURPLUS_GRANT_MS, StaleCopy,
 };
 use crate::grantor::calls::checkout_table::{CheckoutOrigin, CheckoutState, CheckoutUsage};
 use crate::grantor::lease::granting_right::GrantingRight;
 use crate::grantor::message::{Denial, DenialKind, FeatureUnits};
-use crate::grantor::{EngineSlot, Grantor};
+use crate::grantor::{Bearer, EngineSlot, Grantor};
 use crate::id::{CheckoutId, FeatureId, NodeId, ProcessId, RequestId, TenantId};
 use crate::limits::FEATURES_PER_CHECKOUT_MAX;
 use crate::receipt::{Receipt, ReceiptLine, ReceiptLines};
@@ -23,6 +23,8 @@ use crate::time::{Moment, Now};
 
 /// If a tick is later than a heartbeat's interval plus this time, the process has stood still.
 const MAX_TICK_DELAY_MS: u64 = 2_000;
+/// A stop lists at most so many calls, because they become part of the recorder's checkpoint.
+const MAX_LEFT_CALLS: usize = 10_000;
 /// These versions of the SDK choose a new request id when they turn to another node.
 const SDKS_THAT_CHANGE_IDS: [&str; 2] = ["0.1.0", "0.2.0"];
 
@@ -66,10 +68,18 @@ impl Grantor {
                 let call = self.new_call(now, CallFailure::Denied, request.into(), engine, lines);
                 let unix_ms = call.unix_ms.saturating_sub_unsigned(age_ms);
                 // A report names no tenant and no rule, but its denial does.
-                let denied = self.recent_calls.get(call.failure, call.key);
-                let (tenant, rule) =
-                    denied.map(|denied| (denied.tenant, denied.rule)).unwrap_or_default();
-                let call = CallRecord { reason, unix_ms, denial_count: 0, tenant, rule, ..call };
+                let denied =
+                    self.recent_calls.get(call.failure, call.key).map_or(&call, Arc::as_ref);
+                let CallRecord { tenant, rule, is_below_limit, .. } = *denied;
+                let call = CallRecord {
+                    reason,
+                    unix_ms,
+                    denial_count: 0,
+                    tenant,
+                    rule,
+                    is_below_limit,
+                    ..call
+                };
                 self.log_failure(now, call, Evidence::Reported { age_ms });
             }
             ReportedFailure::Lapsed { receipt, replacement, reason, age_ms } => {
@@ -79,7 +89,7 @@ impl Grantor {
                 let Ok(receipt) = self.catalog.receipt_keys.open(&receipt) else { return };
                 let call = self.lost_call_of(now, engine, &receipt);
                 let unix_ms = call.unix_ms.saturating_sub_unsigned(age_ms);
-                let eviction = self.eviction_denial(now.steady, &receipt);
+                let eviction = self.eviction_denial(now.steady, engine, &receipt);
                 let rule = eviction
                     .filter(|denial| Some(denial.reason) == reason)
                     .and_then(|denial| denial.rule);
@@ -113,6 +123,38 @@ impl Grantor {
         };
         let expires_at = now.steady + self.catalog.timings().heartbeat_ms + MAX_TICK_DELAY_MS;
         self.activity.confirm_standing(now.steady, standing, expires_at);
+    }
+
+    /// Tells the leader which calls outlive this process, so that its numbers stay exact.
+    pub(crate) fn observe_stop(&mut self, now: Now) {
+        let is_leased = self.granting_right(now) == GrantingRight::Leased;
+        let Some(epoch) = self.lease.epoch().filter(|_| is_leased && self.has_claims) else {
+            return;
+        };
+        let in_use = self.checkouts.iter().filter(|checkout| checkout.usage.is_in_use());
+        let calls = in_use.take(MAX_LEFT_CALLS + 1).map(|checkout| LeftCall {
+            key: checkout.id.into(),
+            tenant: checkout.origin.tag.tenant,
+            units: checkout
+                .lines
+                .iter()
+                .map(|line| (line.pool.whole(), line.units.get()))
+                .collect(),
+            left_ms: checkout.in_use_until().since(now.steady),
+        });
+        let calls = Some(Vec::from_iter(calls)).filter(|calls| calls.len() <= MAX_LEFT_CALLS);
+        self.activity.record_stop(now.steady, epoch, calls);
+    }
+
+    /// Logs a check-in if it concerns what other nodes count. `from` has issued the receipt.
+    pub(crate) fn observe_checkin(&mut self, now: Moment, id: CheckoutId, from: NodeId) {
+        let is_news = self.checkouts.get(id).is_none_or(|checkout| {
+            let has_waited = checkout.ttl_ms < self.catalog.ttl_ms();
+            has_waited && now.since(checkout.issued_at) <= SURPLUS_GRANT_MS
+        });
+        if is_news && self.has_claims {
+            self.activity.push(now, Activity::CheckedIn { checkout: id, from });
+        }
     }
 
     pub(crate) fn add_in_use(&mut self, now: Moment, tenant: TenantId, lines: &[ReceiptLine]) {
@@ -254,6 +296,8 @@ impl Grantor {
             units_entitled: denial.units_entitled,
             tenant: denial.tenant,
             rule: denial.rule,
+            is_below_limit: denial.rule.is_some()
+                && (denial.is_by_failure || self.is_all_reserved(denial)),
             ..self.new_call(now, CallFailure::Denied, key, engine, lines)
         };
         if changes_id && !denial.reason.is_node_specific() && !call.is_intended() {
@@ -318,15 +362,12 @@ impl Grantor {
             return;
         }
         let CheckoutOrigin { client, engine, tag, .. } = checkout.origin;
-        if self
-            .recent_calls
-            .get(CallFailure::LostLicense, id.into())
-            .is_some_and(|call| call.is_intended())
-        {
+        if self.is_listed_as_evicted(id) {
             return;
         }
         // Another node may have denied the renewal, and a new leader would not know that.
-        let rule = self.eviction_rule(now.steady, id, client, tag, &checkout.lines);
+        let rule =
+            self.eviction_rule(now.steady, id, Bearer { client, engine }, tag, &checkout.lines);
         if rule.is_none() && !self.activity.is_leased_since(checkout.renewed_at) {
             // Another node may have taken the call over, or this one has denied its check-in.
             self.activity.push(now.steady, Activity::Uncertain(CallFailure::LostLicense));
@@ -337,6 +378,12 @@ impl Grantor {
         let call = CallRecord { tenant: self.tenant_of(client, tag), rule, ..call };
         // Only the leader knows whether the call has continued elsewhere, so this is not listed yet.
         self.activity.push(now.steady, Activity::Failed { call: Arc::new(call), evidence });
+    }
+
+    pub(crate) fn is_listed_as_evicted(&self, id: CheckoutId) -> bool {
+        self.recent_calls
+            .get(CallFailure::LostLicense, id.into())
+            .is_some_and(|call| call.is_intended())
     }
 
     fn log_failure(&mut self, now: Now, call: CallRecord, evidence: Evidence) {
@@ -399,6 +446,8 @@ impl Grantor {
             outcome: CallOutcome::Undecided,
             tenant: TenantId::NONE,
             rule: None,
+            is_below_limit: false,
+            is_abandoned: false,
         }
     }
 }

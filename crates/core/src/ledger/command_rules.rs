@@ -4,6 +4,7 @@ use super::cloud::command::CloudCommand;
 use super::command::{AllocationAction, Command, MemberChange};
 use super::{HolderStep, Level, TenantCommand, is_default};
 use crate::id::NodeId;
+use crate::tenants::EngineFilter;
 use crate::usage::{Segment, UsageCounter};
 
 /// Who may ask the leader to commit a command.
@@ -131,6 +132,9 @@ impl TenantCommand {
     fn rules(&self) -> (u32, Proposer, bool) {
         match self {
             Self::SetPolicy { policy, .. } if policy.has_soft_caps() => {
+                (4, Proposer::AnyNode, true)
+            }
+            Self::Evict { filter, .. } if filter.engine != EngineFilter::default() => {
                 (4, Proposer::AnyNode, true)
             }
             Self::SetPolicy { .. } | Self::Evict { .. } => (3, Proposer::AnyNode, true),

@@ -21,6 +21,7 @@ use super::{
 use super::{AutonomyView, UnlimitedSet};
 use crate::entitlement::Date;
 use crate::id::SetName;
+use crate::id::TenantId;
 use crate::id::{AllocationId, CheckoutId, ClusterId, Epoch, NodeId, PoolId, SiteName};
 use crate::tenants::{ActivePolicy, CallTag, EvictionFilter, ReservedPart, TENANTS_LEVEL};
 use crate::time::Timings;
@@ -136,6 +137,9 @@ pub struct Catalog {
     pub reserved_parts: BTreeMap<PoolId, ReservedPart>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub evictions: Vec<EvictionFilter>,
+    /// The last `max_duration` of each removed tenant. It still applies to the tenant's running calls.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub former_max_durations_s: BTreeMap<TenantId, u32>,
     /// Keys that verify receipts only in reports of work.
     #[serde(default, skip_serializing_if = "is_default")]
     pub retired_keys: Vec<[u8; 32]>,
@@ -222,6 +226,7 @@ impl Ledger {
             pools: self.pools.iter().map(|(id, pool)| (*id, pool.spec.clone())).collect(),
             policy: self.policy().clone(),
             reserved_parts: self.reserved_parts().clone(),
+            former_max_durations_s: self.former_max_durations_s(),
             evictions: self.evictions().iter().map(|order| order.filter.clone()).collect(),
         }
     }

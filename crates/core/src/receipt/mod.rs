@@ -17,6 +17,7 @@
 //!
 //! That is version 2. Version 3 adds the [`CallTag`] after the client: the tenant and the call's
 //! start, with 4 bytes each. A call without a tag gets version 2, which every release can read.
+//! Version 4 has the fields of version 3, and marks a call that named an undeclared tenant.
 //!
 //! Numbers are big-endian and of fixed width, so the length alone gives the number of lines, and
 //! nothing can be cut off or added unnoticed. The MAC is the first 16 bytes of an HMAC-SHA256 over
@@ -86,6 +87,7 @@ pub enum ReceiptError {
 /// upgrades.
 const VERSION: u8 = 3;
 const UNTAGGED_VERSION: u8 = 2;
+const UNDECLARED_VERSION: u8 = 4;
 /// Version, key id, checkout, node, epoch, `issued_ms` and client.
 const HEADER_BYTES: usize = 1 + 1 + 16 + 8 + 8 + 8 + 8;
 /// Tenant and `started_s`.
@@ -144,7 +146,13 @@ impl Receipt {
     #[must_use]
     pub fn seal(&self, key: &ReceiptKey) -> Vec<u8> {
         let is_tagged = self.tag != CallTag::default();
-        let version = if is_tagged { VERSION } else { UNTAGGED_VERSION };
+        let version = if self.tag.is_undeclared {
+            UNDECLARED_VERSION
+        } else if is_tagged {
+            VERSION
+        } else {
+            UNTAGGED_VERSION
+        };
         let size = header_bytes(version) + self.lines.len() * LINE_BYTES + MAC_BYTES;
         let mut bytes = Vec::with_capacity(size);
         bytes.extend_from_slice(&[version, key.id]);
@@ -179,7 +187,7 @@ impl Receipt {
         let truncated = ReceiptError::Truncated { bytes: bytes.len() };
         // The version comes first: another version may have other lengths.
         let version = *bytes.first().ok_or(truncated)?;
-        if version != VERSION && version != UNTAGGED_VERSION {
+        if ![UNTAGGED_VERSION, VERSION, UNDECLARED_VERSION].contains(&version) {
             return Err(ReceiptError::UnknownVersion { version });
         }
         let line_count = line_count(version, bytes.len()).ok_or(truncated)?;
@@ -214,7 +222,7 @@ fn parse_body(version: u8, mut rest: &[u8], line_count: usize) -> Option<Receipt
     let epoch = Epoch(u64::from_be_bytes(take_array(&mut rest)?));
     let issued_ms = u64::from_be_bytes(take_array(&mut rest)?);
     let client = ClientId(u64::from_be_bytes(take_array(&mut rest)?));
-    let mut tag = CallTag::default();
+    let mut tag = CallTag { is_undeclared: version == UNDECLARED_VERSION, ..CallTag::default() };
     if version != UNTAGGED_VERSION {
         tag.tenant = TenantId(u32::from_be_bytes(take_array(&mut rest)?));
         tag.started_s = u32::from_be_bytes(take_array(&mut rest)?);
@@ -267,7 +275,7 @@ mod tests {
 
     #[test]
     fn the_longest_receipt_has_its_tag_after_the_client() {
-        let tag = CallTag { tenant: TenantId(7), started_s: 0x1234 };
+        let tag = CallTag { tenant: TenantId(7), started_s: 0x1234, is_undeclared: false };
         let receipt = Receipt { tag, ..example_receipt(LINES_PER_RECEIPT_MAX) };
         let sealed = receipt.seal(&key());
         assert_eq!((sealed[0], sealed.len()), (3, 234));
@@ -292,7 +300,7 @@ mod tests {
             ("no line", good[..66].to_vec(), ReceiptError::Truncated { bytes: 66 }),
             ("nine lines", [&good[..], &[0; 160]].concat(), ReceiptError::Truncated { bytes: 246 }),
             ("far too long", vec![VERSION; 257], ReceiptError::TooLong { bytes: 257, max: 256 }),
-            ("version", [&[4], &good[1..]].concat(), ReceiptError::UnknownVersion { version: 4 }),
+            ("version", [&[9], &good[1..]].concat(), ReceiptError::UnknownVersion { version: 9 }),
             ("key", altered(1), ReceiptError::UnknownKey { found: id ^ 1, expected: id }),
             ("units", altered(69), ReceiptError::Forged),
         ];
@@ -416,6 +424,7 @@ mod tests {
                 lines: ReceiptLines::new(lines).unwrap(),
                 tag: tag.map_or_else(CallTag::default, |(tenant, started_s)| CallTag {
                     tenant: TenantId(tenant),
+                    is_undeclared: started_s % 2 == 1,
                     started_s,
                 }),
             },

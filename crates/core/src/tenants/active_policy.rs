@@ -115,6 +115,12 @@ impl ActivePolicy {
             .unwrap_or_else(|| self.default_tenant(client))
     }
 
+    /// Whether there is a policy, and a request names a tenant that it lacks.
+    #[must_use]
+    pub fn is_undeclared(&self, name: Option<&TenantName>) -> bool {
+        !self.is_empty() && name.is_some_and(|name| !self.ids_by_name.contains_key(name))
+    }
+
     #[must_use]
     pub fn may_act_for(&self, client: ClientId, tenant: TenantId) -> bool {
         self.access.contains(&(Some(client), tenant))

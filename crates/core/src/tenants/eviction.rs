@@ -1,10 +1,14 @@
 //! Operators' orders to take licenses back. An order is replicated, and each node compares it with
 //! the receipt of each renewal, so an engine gains nothing by turning to another node.
 
+use core::net::IpAddr;
+
 use serde::{Deserialize, Serialize};
 
 use super::{CallTag, FeaturePattern};
+use crate::grantor::EngineProcess;
 use crate::id::{ClientId, FeatureId, TenantId};
+use crate::ledger::is_default;
 
 /// The calls that an order evicts: those that meet all its conditions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -14,6 +18,16 @@ pub struct EvictionFilter {
     pub features: Option<FeaturePattern>,
     /// The highest [`CallTag::started_s`]. It is fixed, so younger calls never grow into the order.
     pub started_by_s: u32,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub engine: EngineFilter,
+}
+
+/// Conditions on the process that holds a call. The default has none.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EngineFilter {
+    pub address: Option<IpAddr>,
+    /// The first bytes of the process's id.
+    pub instance: Vec<u8>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,8 +37,19 @@ pub struct EvictionOrder {
     pub expires_at_ms: u64,
 }
 
+impl EngineFilter {
+    /// An unknown process meets no condition.
+    #[must_use]
+    pub fn matches(&self, engine: Option<&EngineProcess>) -> bool {
+        let key = engine.map(|engine| &engine.key);
+        let instance = key.and_then(|key| key.instance.as_ref()).map_or(&[][..], |id| &id.0);
+        instance.starts_with(&self.instance)
+            && self.address.is_none_or(|address| key.is_some_and(|key| key.address == address))
+    }
+}
+
 impl EvictionFilter {
-    /// Whether the order evicts this call. A call with an unknown start is never evicted.
+    /// Whether this call meets all conditions but `engine`. A call with an unknown start is never evicted.
     pub fn matches<'a>(
         &self,
         client: ClientId,

@@ -15,7 +15,7 @@ mod pattern;
 mod policy;
 
 pub use active_policy::{ActivePolicy, Cap, Tenant};
-pub use eviction::{EvictionFilter, EvictionOrder};
+pub use eviction::{EngineFilter, EvictionFilter, EvictionOrder};
 pub use pattern::FeaturePattern;
 pub use policy::{
     ANY_CLIENT, DEFAULT_TENANT, Policy, PolicyError, PolicyFlaw, PolicyLocation, TenantRules,
@@ -23,11 +23,13 @@ pub use policy::{
 use serde::{Deserialize, Serialize};
 
 use crate::id::TenantId;
-use crate::ledger::Level;
+use crate::ledger::{Level, is_default};
 use crate::units::Units;
 
 /// The format level from which a ledger knows tenants, and receipts have a [`CallTag`].
 pub const TENANTS_LEVEL: Level = Level(3);
+/// The format level from which a ledger keeps earlier policies, and evicts the calls of single engines.
+pub const REVISIONS_LEVEL: Level = Level(4);
 
 /// What stays with a call through all its moves. Below [`TENANTS_LEVEL`] it has its default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +37,9 @@ pub struct CallTag {
     pub tenant: TenantId,
     /// The first full second on the ledger's clock after the call began. 0: not known.
     pub started_s: u32,
+    /// The engine named a tenant that the policy lacks, so `tenant` is the client's default. Needs format level 4.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_undeclared: bool,
 }
 
 /// Units of one license pool that are reserved for a tenant.
@@ -59,6 +64,12 @@ pub enum PolicyRule {
 }
 
 impl CallTag {
+    /// The id under which the call's usage is counted.
+    #[must_use]
+    pub fn account(self) -> TenantId {
+        if self.is_undeclared { self.tenant.undeclared_account() } else { self.tenant }
+    }
+
     /// The value of `started_s` for a call that begins at this time on the ledger's clock.
     #[must_use]
     pub fn second_after(clock_ms: u64) -> u32 {

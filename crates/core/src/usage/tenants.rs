@@ -55,14 +55,26 @@ impl TenantUsage {
         })
     }
 
-    /// The usage of one tenant.
+    /// The usage of one tenant, including its [undeclared account](TenantId::undeclared_account).
     #[must_use]
     pub fn of(&self, tenant: TenantId) -> UsageCounts {
         let mut usage = UsageCounts::default();
         for ((feature, kind), tenants) in &self.0 {
-            usage.add(feature, *kind, &tenants.get(&tenant).copied().unwrap_or_default());
+            for account in [tenant, tenant.undeclared_account()] {
+                usage.add(feature, *kind, &tenants.get(&account).copied().unwrap_or_default());
+            }
         }
         usage
+    }
+
+    /// The usage of the calls that named an undeclared tenant.
+    #[must_use]
+    pub fn undeclared(&self) -> Self {
+        let mut undeclared = Self::default();
+        for (account, feature, kind, counts) in self.rows().filter(|(id, ..)| *id != id.owner()) {
+            undeclared.add(account, feature, kind, counts);
+        }
+        undeclared
     }
 
     /// The usage of all tenants together.

@@ -538,7 +538,7 @@ fn add_tenant_commands(commands: &mut Vec<Command>) {
     let epoch = ledger.view(HOLDER).newest_epoch;
     let (&pool, cap) = ledger.policy().caps().first_key_value().unwrap();
     let (&part, _) = ledger.reserved_parts().first_key_value().unwrap();
-    let tag = CallTag { tenant: cap.tenant, started_s: 1 };
+    let tag = CallTag { tenant: cap.tenant, started_s: 1, is_undeclared: false };
     let lines = vec![line(epoch.0 + 1, 2)];
     let actions = vec![
         draw(part, 2),
@@ -547,6 +547,7 @@ fn add_tenant_commands(commands: &mut Vec<Command>) {
     ];
     commands.push(operate(HOLDER, epoch.0, 1, actions));
     let filter = EvictionFilter {
+        engine: Default::default(),
         client: Some(ClientId::from_name("ivr")),
         tenant: Some(cap.tenant),
         features: "tts.*".parse().ok(),

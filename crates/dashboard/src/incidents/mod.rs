@@ -112,6 +112,7 @@ pub(crate) fn warning_subject(
         | WarningKind::ClientCertificate
         | WarningKind::Invitation
         | WarningKind::Rotation
+        | WarningKind::UndeclaredTenant
         | WarningKind::Certificate
         | WarningKind::Configuration
         | WarningKind::LeaseContested

@@ -5,7 +5,7 @@
 use leasehold_display::{
     DenialTotals, describe_denied_caller, describe_dry_run_denial, describe_dry_run_tenant,
     describe_expectation, describe_last_answer, describe_obstacle, format_list, is_intended_denial,
-    reason_name, to_sentence,
+    is_lost_call, reason_name, to_sentence,
 };
 use leasehold_pages::{Block, Cell, Concern, FormField, Input, Page, Section, Table, Tone};
 use leasehold_wire::v1::{self, DeniedCaller};
@@ -141,17 +141,8 @@ async fn list_sections(context: &PageContext) -> Result<Vec<Section>, Status> {
     let totals = total_blocks(DenialTotals::new(&response, MAX_DENIALS_SHOWN));
     let totals = context.silent_nodes_notice(&response.silent_nodes).into_iter().chain(totals);
 
-    let rows = response.lost_calls.iter().rev().map(|call| {
-        let [time, client, address, held, reason, _, node, _] = denial_row(context, call);
-        let tone = if is_intended_denial(call) { Tone::Plain } else { Tone::Bad };
-        [time, client, address, held, reason.with_tone(tone), node]
-    });
-    let headers = ["Time", "Client", "Address", "Held", "Reason", "Node"];
-    let tenants = response.lost_calls.iter().rev().map(|call| &call.tenant);
-    let lost_calls = with_tenant_column(Table::new("calls", &headers, rows), 2, tenants)
-        .with_empty_text("The nodes know of no such call since they started.")
-        .apply_query(&context.query);
-
+    let (lost, ended): (Vec<_>, Vec<_>) =
+        response.lost_calls.iter().rev().partition(|call| is_lost_call(call));
     let rows = response.denials.iter().rev().map(|denied| denial_row(context, denied));
     let headers =
         ["Time", "Client", "Address", "Wanted", "Reason", "#In use then", "Node", "The caller"];
@@ -159,11 +150,36 @@ async fn list_sections(context: &PageContext) -> Result<Vec<Section>, Status> {
     let denials = with_tenant_column(Table::new("denials", &headers, rows), 2, tenants)
         .with_empty_text("The nodes know of no such denial since they started.")
         .apply_query(&context.query);
-    Ok(vec![
+    let mut sections = vec![
         Section::new("Totals of the lists below", totals),
-        Section::new("Lost calls", [Block::Table(lost_calls)]),
+        Section::new("Lost calls", [calls_table(context, "calls", &lost, Tone::Bad)]),
         Section::new("Last denials", [Block::Table(denials), Block::command("denials")]),
-    ])
+    ];
+    if !ended.is_empty() {
+        let note = "A checkout is abandoned if it expires at a healthy node, as after the crash of its engine.";
+        sections.push(Section::new(
+            "Evicted or abandoned",
+            [calls_table(context, "ended", &ended, Tone::Plain), Block::Note(note.to_owned())],
+        ));
+    }
+    Ok(sections)
+}
+
+fn calls_table(
+    context: &PageContext,
+    id: &'static str,
+    calls: &[&v1::DeniedCheckout],
+    tone: Tone,
+) -> Block {
+    let rows = calls.iter().map(|call| {
+        let [time, client, address, held, reason, _, node, _] = denial_row(context, call);
+        [time, client, address, held, reason.with_tone(tone), node]
+    });
+    let headers = ["Time", "Client", "Address", "Held", "Reason", "Node"];
+    let tenants = calls.iter().map(|call| &call.tenant);
+    let table = with_tenant_column(Table::new(id, &headers, rows), 2, tenants)
+        .with_empty_text("The nodes know of no such call since they started.");
+    Block::Table(table.apply_query(&context.query))
 }
 
 fn total_blocks(totals: DenialTotals) -> Vec<Block> {
@@ -174,9 +190,11 @@ fn total_blocks(totals: DenialTotals) -> Vec<Block> {
         ("Not decided yet", totals.undecided.into()),
         ("Outcome not known", totals.unknown.into()),
     ];
-    for (label, count) in
-        [("Denied by policy", totals.denied_by_policy), ("Evicted", totals.evicted)]
-    {
+    for (label, count) in [
+        ("Denied by policy", totals.denied_by_policy),
+        ("Evicted", totals.evicted),
+        ("Abandoned", totals.abandoned),
+    ] {
         if count > 0 {
             facts.push((label, count.into()));
         }

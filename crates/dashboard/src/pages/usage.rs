@@ -270,7 +270,7 @@ async fn billed_usage_blocks(context: &PageContext) -> Result<Vec<Block>, Status
     Ok(context.silent_nodes_notice(&response.silent_nodes).into_iter().chain(blocks).collect())
 }
 
-fn counter_label(counter: &str) -> String {
+pub(super) fn counter_label(counter: &str) -> String {
     match counter {
         "unit_milliseconds" => "time in use".to_owned(),
         "overrun_milliseconds" => "time after checkouts had ended".to_owned(),
@@ -279,7 +279,7 @@ fn counter_label(counter: &str) -> String {
     }
 }
 
-fn counter_cell(counter: &str, number: u64) -> Cell {
+pub(super) fn counter_cell(counter: &str, number: u64) -> Cell {
     let unit_time = |unit_ms: u64, unit: &str| {
         let tenths = number.saturating_add(unit_ms / 20) / (unit_ms / 10);
         format!("{} unit-{unit}", format_tenths(tenths))

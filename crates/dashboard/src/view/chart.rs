@@ -54,7 +54,7 @@ impl ChartSource<'_> {
         chart
     }
 
-    /// A tenant's peak and average over time, against the cap that it has now.
+    /// A tenant's busiest minute and average over time, against the cap that it has now.
     pub(crate) fn tenant_chart(
         &self,
         cap: Option<&v1::TenantCap>,
@@ -63,8 +63,15 @@ impl ChartSource<'_> {
     ) -> Chart {
         let mut chart = self.use_below(cap.map_or(0, |cap| cap.units));
         if let Some(peak) = self.values(peak).flatten().max() {
-            chart.summary = format!("Peak {peak}");
+            chart.summary = format!("Busiest minute {peak}");
         }
+        chart.layers.pop();
+        chart.layers.push(Layer::new(
+            "peak",
+            "busiest minute",
+            chart.scale.line(self.values(peak)),
+        ));
+        chart.readings[0].0 = "Busiest minute";
         if let Some(cap) = cap {
             let line = chart.scale.line(self.rows.iter().map(|_| Some(cap.units)));
             chart.layers.push(Layer::new("bought", "cap now", line));

@@ -4,7 +4,8 @@
 use leasehold_display::{
     caller_condition_name, describe_harmed_calls, describe_isolated_service,
     describe_isolation_limits, describe_outage, describe_present_outage, describe_recent_callers,
-    format_count, format_timestamp, harmed_calls_reason, known_call_count, reason_name,
+    format_count, format_timestamp, harmed_calls_reason, harmed_calls_rule, known_call_count,
+    policy_rule_name, reason_name,
 };
 use leasehold_wire::v1::{self, CallerCondition};
 use serde::Serialize;
@@ -31,7 +32,10 @@ pub(super) struct CallersOutput {
     /// Callers who got no license from any node. `null` like `lost_calls`.
     went_without: Option<u64>,
     went_without_exact: bool,
-    /// The causes of both: lost calls first, then the most frequent. At most 20.
+    /// Checkouts that expired at a healthy node. They are no harm.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    abandoned: Option<u64>,
+    /// The causes of both: those of the last minute first, then the most frequent. At most 20.
     causes: Vec<CauseRow>,
     /// For how long no node has been able to grant a license. `null` if one can.
     without_service_for_s: Option<u64>,
@@ -62,6 +66,9 @@ struct CauseRow {
     caller: &'static str,
     /// `null`: no request reached a node.
     reason: Option<String>,
+    /// The rule of the policy that is the cause.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rule: Option<String>,
     /// `certificate expired` or `certificate revoked`, if that kept the client from reaching a node.
     #[serde(skip_serializing_if = "Option::is_none")]
     rejection: Option<String>,
@@ -92,6 +99,7 @@ impl From<Option<v1::CallerStatus>> for CallersOutput {
             lost_calls_exact: lost.is_exact,
             went_without: known_call_count(went_without),
             went_without_exact: went_without.is_exact,
+            abandoned: Some(callers.abandoned).filter(|count| *count > 0),
             causes: callers.harmed.into_iter().map(CauseRow::from).collect(),
             without_service_for_s: callers.without_service_for_s,
             open_outages: callers.open_outages.iter().map(OutageRow::from).collect(),
@@ -103,7 +111,19 @@ impl From<Option<v1::CallerStatus>> for CallersOutput {
 }
 
 impl CallersOutput {
-    /// Replaces the first line, because the cluster's counts end with the last leader.
+    /// Names the cause in the first line, because the cluster's counts end with the last leader.
+    pub(super) fn with_leader(self, leader: Option<u64>) -> Self {
+        if leader.is_some() {
+            return self;
+        }
+        let first = line(
+            "callers",
+            "this node has no leader, so it stops granting licenses. It can't tell if other nodes serve",
+        );
+        Self { text: first + self.text.split_once('\n').map_or("", |(_, rest)| rest), ..self }
+    }
+
+    /// Replaces the first line by what this node does without a leader.
     pub(super) fn with_isolation(self, service: Option<v1::IsolatedService>) -> Self {
         let Some(service) = service else { return self };
         let is_served = service.obstacle.is_empty() && service.exhausted_features.is_empty();
@@ -128,6 +148,7 @@ impl From<v1::HarmedCalls> for CauseRow {
         Self {
             caller: if group.has_lost_license { "lost_license" } else { "went_without" },
             reason: harmed_calls_reason(&group).map(reason_name),
+            rule: policy_rule_name(harmed_calls_rule(&group)),
             rejection: non_empty(group.rejection),
             feature: non_empty(group.feature),
             client: non_empty(group.client),
@@ -149,7 +170,9 @@ fn text(callers: &v1::CallerStatus) -> String {
         CallerCondition::Unknown | CallerCondition::Unspecified => "",
     };
     let mut text = line("callers", &format!("{verdict}{}", describe_recent_callers(callers)));
-    for (label, has_lost) in [("lost calls", true), ("denied", false)] {
+    let is_worst_lost = callers.harmed.first().is_some_and(|worst| worst.has_lost_license);
+    for has_lost in [is_worst_lost, !is_worst_lost] {
+        let label = if has_lost { "lost calls" } else { "denied" };
         let mut groups = callers.harmed.iter().filter(|group| group.has_lost_license == has_lost);
         for group in groups.by_ref().take(MAX_LINES) {
             text += &line(label, &describe_harmed_calls(group));
@@ -157,6 +180,13 @@ fn text(callers: &v1::CallerStatus) -> String {
         if groups.next().is_some() {
             text += &line(label, "there are more causes: see `leasehold denials`");
         }
+    }
+    if callers.abandoned > 0 {
+        let checkouts = format_count(callers.abandoned, "checkout");
+        text += &line(
+            "abandoned",
+            &format!("{checkouts} expired without a check-in: see `leasehold denials`"),
+        );
     }
     if let Some(for_s) = callers.without_service_for_s {
         text += &line("no service", &describe_present_outage(for_s));

@@ -6,8 +6,8 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use leasehold_display::{
     DenialTotals, INEXACT_COUNT_NOTE, denied_caller_name, describe_denied_caller,
-    describe_last_answer, format_call_count, format_list, format_timestamp, known_call_count,
-    new_tenant_table, policy_rule_name, reason_name, render_table,
+    describe_last_answer, format_call_count, format_list, format_timestamp, is_intended_denial,
+    is_lost_call, known_call_count, new_tenant_table, policy_rule_name, reason_name, render_table,
 };
 use leasehold_wire::v1;
 use serde::{Serialize, Serializer};
@@ -33,7 +33,7 @@ pub(super) struct DenialsOptions {
 
 #[derive(Debug, Serialize)]
 struct DenialsOutput {
-    /// Running calls that lost their license, the oldest first.
+    /// Calls that were lost, evicted or abandoned, the oldest first.
     lost_calls: Vec<DenialRow>,
     /// The oldest denial first.
     denials: Vec<DenialRow>,
@@ -53,11 +53,13 @@ struct TotalsOutput {
     got_it_later: u64,
     undecided: u64,
     unknown: u64,
-    /// Callers that a cap or an access rule has denied. Like `evicted`, they are in no other sum.
+    /// Callers at a full cap or a reservation. Like `evicted` and `abandoned`, they are in no other sum.
     #[serde(skip_serializing_if = "Option::is_none")]
     denied_by_policy: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     evicted: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    abandoned: Option<u64>,
     /// Whether older rows may be missing.
     limit_reached: bool,
 }
@@ -76,6 +78,7 @@ fn serialize_totals<S: Serializer>(
         unknown: totals.unknown,
         denied_by_policy: Some(totals.denied_by_policy).filter(|count| *count > 0),
         evicted: Some(totals.evicted).filter(|count| *count > 0),
+        abandoned: Some(totals.abandoned).filter(|count| *count > 0),
         limit_reached: totals.is_cut,
     };
     output.serialize(serializer)
@@ -112,6 +115,11 @@ struct DenialRow {
     /// `lost_license`. Only older nodes answer `asked_elsewhere`.
     caller: String,
     got_it_after_ms: Option<u64>,
+    /// The checkout expired at a healthy node, so it is no lost call.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    abandoned: bool,
+    #[serde(skip)]
+    is_lost: bool,
     /// The texts for the table.
     #[serde(skip)]
     reason_text: String,
@@ -144,8 +152,16 @@ impl From<v1::DeniedCheckout> for DenialRow {
     fn from(denied: v1::DeniedCheckout) -> Self {
         let got_it_after_ms = Some(denied.got_it_after_ms).filter(|ms| *ms > 0);
         Self {
+            abandoned: denied.is_abandoned,
+            is_lost: is_lost_call(&denied),
             reason_text: describe_last_answer(&denied),
-            caller_text: describe_denied_caller(denied.caller(), got_it_after_ms),
+            caller_text: if is_intended_denial(&denied)
+                && denied.caller() == v1::DeniedCaller::WentWithout
+            {
+                "denied by policy".to_owned()
+            } else {
+                describe_denied_caller(denied.caller(), got_it_after_ms)
+            },
             caller: denied_caller_name(denied.caller()),
             reason: reason_name(denied.reason()),
             rule: policy_rule_name(denied.rule()),
@@ -191,11 +207,16 @@ impl DenialsOutput {
             return format!("the {nodes} know of no such denial since they started\n");
         }
         let mut text = String::new();
-        if !self.lost_calls.is_empty() {
-            let rows =
-                self.lost_calls.iter().map(|row| (row.lost_call_cells(), row.tenant.as_deref()));
-            let table = new_tenant_table(LOST_CALL_COLUMNS, &["NODE"], rows);
-            text += &format!("running calls that lost their license:\n{}\n", render_table(&table));
+        for (is_lost, heading) in [
+            (true, "running calls that lost their license"),
+            (false, "checkouts that were evicted or abandoned"),
+        ] {
+            let rows = self.lost_calls.iter().filter(|row| row.is_lost == is_lost);
+            if rows.clone().next().is_some() {
+                let rows = rows.map(|row| (row.lost_call_cells(), row.tenant.as_deref()));
+                let table = new_tenant_table(LOST_CALL_COLUMNS, &["NODE"], rows);
+                text += &format!("{heading}:\n{}\n", render_table(&table));
+            }
         }
         if !self.denials.is_empty() {
             let rows = self.denials.iter().map(|row| (row.denial_cells(), row.tenant.as_deref()));
@@ -215,6 +236,7 @@ impl DenialsOutput {
             unknown,
             denied_by_policy,
             evicted,
+            abandoned,
             is_cut,
         } = self.totals;
         let mut lines = Vec::new();
@@ -232,6 +254,7 @@ impl DenialsOutput {
         }
         let intended = [
             ("calls that were evicted", evicted),
+            ("checkouts that were abandoned", abandoned),
             ("callers that the policy denied", denied_by_policy),
         ];
         for (label, count) in intended.into_iter().filter(|(_, count)| *count > 0) {

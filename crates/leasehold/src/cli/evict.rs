@@ -25,6 +25,12 @@ pub(super) struct EvictOptions {
     /// An IPv6 address stands for its /64 network.
     #[arg(long, group = "conditions", value_parser = NonEmptyStringValueParser::new())]
     client: Option<String>,
+    /// Only calls of engines at this ADDRESS, as `who --by engine` shows it.
+    #[arg(long, group = "conditions", value_parser = NonEmptyStringValueParser::new())]
+    address: Option<String>,
+    /// Only calls of this PROCESS, as `who --by engine` shows it.
+    #[arg(long, group = "conditions", value_parser = NonEmptyStringValueParser::new())]
+    process: Option<String>,
     /// Only calls of this tenant.
     #[arg(long, group = "conditions", value_parser = NonEmptyStringValueParser::new())]
     tenant: Option<String>,
@@ -79,9 +85,26 @@ pub(super) async fn run(options: EvictOptions, output: Output) -> Result<(), Fai
         older_than_ms: options.older_than_ms.unwrap_or(0),
         reason: options.reason.unwrap_or_default(),
         dry_run: options.dry_run,
+        address: options.address.unwrap_or_default(),
+        process: options.process.unwrap_or_default(),
     };
-    let v1::EvictResponse { evicted, silent_nodes, may_lack_calls, warnings, free_within_ms } =
-        target.call_with_timeout(SCAN_TIMEOUT, target.policies().evict(request)).await?;
+    if !request.address.is_empty() || !request.process.is_empty() {
+        // An older node would ignore these conditions, and evict more calls.
+        let probe = v1::EvictRequest { dry_run: true, ..request.clone() };
+        if !target
+            .call_with_timeout(SCAN_TIMEOUT, target.policies().evict(probe))
+            .await?
+            .knows_engines
+        {
+            return Err(anyhow::anyhow!(
+                "this node's version has no --address or --process: upgrade it"
+            )
+            .into());
+        }
+    }
+    let v1::EvictResponse {
+        evicted, silent_nodes, may_lack_calls, warnings, free_within_ms, ..
+    } = target.call_with_timeout(SCAN_TIMEOUT, target.policies().evict(request)).await?;
     let matching = MatchingCalls::new(evicted, silent_nodes, may_lack_calls);
     let result = EvictOutput { ordered: !options.dry_run, matching, free_within_ms, warnings };
     output.print(&result, EvictOutput::text)?;
@@ -116,6 +139,10 @@ impl MatchingCalls {
             calls: row.calls,
         });
         Self { calls, clients: clients.collect(), silent_nodes, may_lack_calls }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.calls == 0
     }
 
     /// Whether counts of running calls may be too low.

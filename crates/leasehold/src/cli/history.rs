@@ -51,6 +51,7 @@ pub(super) struct HistoryOptions {
     #[arg(long)]
     csv: bool,
     /// Adds columns to --csv: lost calls, time without service, and whether counts are exact.
+    /// For tenants: denied callers.
     #[arg(long, requires = "csv")]
     all_columns: bool,
     #[command(flatten)]
@@ -154,7 +155,7 @@ pub(super) async fn run(options: &HistoryOptions, output: Output) -> Result<(), 
         let tenant = options.tenants.tenant.clone().unwrap_or_default();
         let request = v1::ShowTenantHistoryRequest { tenant, query: Some(request), max_series: 0 };
         let response = target.call(target.tenant_usage().show_tenant_history(request)).await?;
-        return tenant_history::print(&response, *csv, output);
+        return tenant_history::print(&response, *csv, options.all_columns, output);
     }
     let response = target.call(target.history().show_history(request)).await?;
     range.require_same_in(&response.rows)?;

@@ -37,6 +37,7 @@ mod log;
 mod node;
 mod outage;
 mod policy;
+mod policy_effects;
 mod print;
 mod profile;
 mod recover;

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use leasehold_display::{format_count, format_list, new_table, render_table};
 use leasehold_types::limits::POLICY_FILE_BYTES_MAX;
 use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
-use super::evict::{MatchingCalls, SCAN_TIMEOUT};
+use super::evict::SCAN_TIMEOUT;
 use super::files::home_path_parser;
+use super::policy_effects::PolicyEffectsOutput;
 use super::print::{non_empty, print_notice};
 use super::{Failure, Output, timespan};
 
@@ -24,20 +24,29 @@ pub(super) enum PolicyCommand {
     /// Replaces the whole policy by a file. If the file has a mistake, the old policy stays.
     Apply {
         /// The policy in TOML, or `-` for standard input.
-        #[arg(value_parser = home_path_parser())]
-        file: PathBuf,
+        #[arg(value_parser = home_path_parser(), required_unless_present = "revision")]
+        file: Option<PathBuf>,
+        /// Applies this earlier revision again, instead of a file.
+        #[arg(long, value_name = "NUMBER", conflicts_with = "file")]
+        revision: Option<u64>,
         #[command(flatten)]
         options: PolicyChangeOptions,
     },
     /// Prints the policy as a file that you can edit and apply.
-    Show(AdminOptions),
+    Show {
+        /// Prints this earlier revision.
+        #[arg(long, value_name = "NUMBER")]
+        revision: Option<u64>,
+        #[command(flatten)]
+        connection: AdminOptions,
+    },
     /// Removes the policy, so that all clients share all units. Running calls continue.
     Remove(PolicyChangeOptions),
 }
 
 #[derive(Debug, Args)]
 pub(super) struct PolicyChangeOptions {
-    /// Changes nothing, and shows the difference, exceeded caps and calls that would be evicted.
+    /// Changes nothing, and shows the difference, and which calls would be denied or evicted.
     #[arg(long)]
     dry_run: bool,
     /// Refuses the change if another revision is in force. Overrides a file's `replaces_revision`.
@@ -73,6 +82,9 @@ struct PolicyChangeOutput {
     warnings: Vec<String>,
     unconfirmed_nodes: Vec<u64>,
     effects: Option<PolicyEffectsOutput>,
+    /// Like `effects`, for a change that was made.
+    applied_effects: Option<PolicyEffectsOutput>,
+    replaced_revision: Option<u64>,
 }
 
 #[derive(Debug, Serialize)]
@@ -83,28 +95,13 @@ struct ChangedRule {
     after: Option<String>,
 }
 
-#[derive(Debug, Serialize)]
-struct PolicyEffectsOutput {
-    exceeded_caps: Vec<ExceededCapRow>,
-    history_days: u64,
-    evicted: MatchingCalls,
-}
-
-#[derive(Debug, Serialize)]
-struct ExceededCapRow {
-    tenant: String,
-    features: String,
-    cap: u64,
-    in_use: u64,
-    days_above: Vec<String>,
-    peak: u64,
-    is_upper_bound: bool,
-}
-
 pub(super) async fn run(command: PolicyCommand, output: Output) -> Result<(), Failure> {
     match command {
-        PolicyCommand::Apply { file, options } => change(read_file(&file)?, options, output).await,
-        PolicyCommand::Show(connection) => show(&connection, output).await,
+        PolicyCommand::Apply { file, revision, options } => {
+            let request = file.as_deref().map(read_file).transpose()?.unwrap_or_default();
+            change(v1::ApplyPolicyRequest { revision, ..request }, options, output).await
+        }
+        PolicyCommand::Show { revision, connection } => show(revision, &connection, output).await,
         PolicyCommand::Remove(options) => {
             let request = v1::ApplyPolicyRequest { remove: true, ..Default::default() };
             change(request, options, output).await
@@ -126,10 +123,20 @@ fn read_file(path: &Path) -> anyhow::Result<v1::ApplyPolicyRequest> {
     Ok(v1::ApplyPolicyRequest { file: bytes.into(), file_name, ..Default::default() })
 }
 
-async fn show(connection: &AdminOptions, output: Output) -> Result<(), Failure> {
+async fn show(
+    wanted: Option<u64>,
+    connection: &AdminOptions,
+    output: Output,
+) -> Result<(), Failure> {
     let target = connection.target().await?;
-    let v1::ShowPolicyResponse { revision, toml, unconfirmed_nodes, warnings } =
-        target.call(target.policies().show_policy(v1::ShowPolicyRequest {})).await?;
+    let v1::ShowPolicyResponse { revision, toml, unconfirmed_nodes, warnings } = target
+        .call(target.policies().show_policy(v1::ShowPolicyRequest { revision: wanted }))
+        .await?;
+    if wanted.is_some_and(|wanted| wanted != revision) {
+        return Err(
+            anyhow::anyhow!("this node's version keeps no earlier revisions: upgrade it").into()
+        );
+    }
     let mut document: toml::Table = toml.parse().context("the node's policy is not TOML")?;
     let tenants = document.remove("tenants").unwrap_or_else(|| toml::Table::new().into());
     let soft_caps = document.get("soft_caps") == Some(&true.into());
@@ -149,8 +156,15 @@ async fn change(
     let request = v1::ApplyPolicyRequest { dry_run, if_revision, wait_ms, reason, ..request };
     let target = connection.target().await?;
     let timeout = SCAN_TIMEOUT + Duration::from_millis(wait_ms);
-    let v1::ApplyPolicyResponse { revision, changes, warnings, unconfirmed_nodes, effects } =
-        target.call_with_timeout(timeout, target.policies().apply_policy(request)).await?;
+    let v1::ApplyPolicyResponse {
+        revision,
+        changes,
+        warnings,
+        unconfirmed_nodes,
+        effects,
+        applied_effects,
+        replaced_revision,
+    } = target.call_with_timeout(timeout, target.policies().apply_policy(request)).await?;
     let changed = !dry_run && !changes.is_empty();
     let changes = changes.into_iter().map(|change| ChangedRule {
         tenant: change.tenant,
@@ -166,6 +180,8 @@ async fn change(
         warnings,
         unconfirmed_nodes,
         effects: effects.map(PolicyEffectsOutput::from_wire),
+        applied_effects: applied_effects.map(PolicyEffectsOutput::from_wire),
+        replaced_revision,
     };
     output.print(&result, |result| result.text(is_removal))?;
     if let Some(effects) = &result.effects {
@@ -200,6 +216,18 @@ impl PolicyChangeOutput {
         }
         let by_tenant = self.changes.chunk_by(|first, second| first.tenant == second.tenant);
         let difference: String = by_tenant.map(tenant_difference).collect();
+        let harm = self
+            .applied_effects
+            .as_ref()
+            .map(PolicyEffectsOutput::applied_text)
+            .unwrap_or_default();
+        let undo = self
+            .replaced_revision
+            .filter(|revision| *revision > 0 || !harm.is_empty())
+            .map(|revision| {
+                format!("To go back, run `leasehold policy apply --revision {revision}`\n")
+            })
+            .unwrap_or_default();
         match &self.effects {
             Some(effects) => format!(
                 "{difference}\n{}\nNothing was changed. To make exactly this change, replace \
@@ -207,9 +235,9 @@ impl PolicyChangeOutput {
                 effects.text()
             ),
             None if self.unconfirmed_nodes.is_empty() => {
-                format!("{difference}\n{state}, and all nodes have confirmed it\n")
+                format!("{difference}\n{harm}{state}, and all nodes have confirmed it\n{undo}")
             }
-            None => format!("{difference}\n{state}\n"),
+            None => format!("{difference}\n{harm}{state}\n{undo}"),
         }
     }
 }
@@ -228,58 +256,4 @@ fn tenant_difference(changes: &[ChangedRule]) -> String {
         }
     }
     text
-}
-
-impl PolicyEffectsOutput {
-    fn from_wire(effects: v1::PolicyEffects) -> Self {
-        let v1::PolicyEffects {
-            exceeded_caps,
-            evicted,
-            silent_nodes,
-            may_lack_calls,
-            history_days,
-        } = effects;
-        let rows = exceeded_caps.into_iter().map(|cap| ExceededCapRow {
-            tenant: cap.tenant,
-            features: cap.features,
-            cap: cap.cap,
-            in_use: cap.units_in_use,
-            days_above: cap.days_above,
-            peak: cap.peak_units,
-            is_upper_bound: cap.is_upper_bound,
-        });
-        let evicted = MatchingCalls::new(evicted, silent_nodes, may_lack_calls);
-        Self { exceeded_caps: rows.collect(), history_days, evicted }
-    }
-
-    fn text(&self) -> String {
-        let evicted = self.evicted.text("would be evicted by max_duration.");
-        let when = format!("now or in {} of history", format_count(self.history_days, "day"));
-        if self.exceeded_caps.is_empty() {
-            return format!("No use above a new cap was found, {when}.\n{evicted}");
-        }
-        let headers = ["TENANT", "FEATURES", "CAP", "IN USE", "PEAK", "DAYS ABOVE", "DAYS"];
-        let mut table = new_table(&headers, &headers[2..6]);
-        for row in &self.exceeded_caps {
-            let days_mark = if row.is_upper_bound { "?" } else { "" };
-            // The peaks of a pattern's features may be from different minutes.
-            let peak_mark = if row.features.ends_with('*') { "?" } else { "" };
-            let has_days = !row.days_above.is_empty();
-            let if_days = |text: String| if has_days { text } else { "-".to_owned() };
-            table.add_row([
-                row.tenant.clone(),
-                row.features.clone(),
-                row.cap.to_string(),
-                format!("{}{}", row.in_use, if self.evicted.is_incomplete() { "?" } else { "" }),
-                if_days(format!("{}{peak_mark}", row.peak)),
-                if_days(format!("{}{days_mark}", row.days_above.len())),
-                if_days(format_list(&row.days_above)),
-            ]);
-        }
-        format!(
-            "Use above the new caps, {when}. Caps deny only new calls.\n{}\n\
-             {evicted}",
-            render_table(&table)
-        )
-    }
 }

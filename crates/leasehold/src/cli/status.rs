@@ -239,7 +239,9 @@ impl From<v1::StatusResponse> for ClusterStatus {
             closed_for_ms: status.closed_for_ms,
             removed_units_free_in_ms: status.removed_units_free_in_ms,
             open_nodes,
-            callers: CallersOutput::from(status.callers).with_isolation(status.isolated_service),
+            callers: CallersOutput::from(status.callers)
+                .with_leader(status.leader)
+                .with_isolation(status.isolated_service),
             warnings: status.warnings,
             sites: status.sites.into_iter().map(SiteStatusRow::from).collect(),
             nodes: status.nodes.into_iter().map(NodeStatusRow::from).collect(),

@@ -1,5 +1,5 @@
-//! The output of `leasehold history --tenant` and `--all-tenants`. A tenant's peak is its highest
-//! one-minute average. Unknown values are never printed as zero, and those with gaps are marked.
+//! The output of `leasehold history --tenant` and `--all-tenants`. In JSON and CSV, `peak` is the
+//! busiest minute. Unknown values are never printed as zero, and those with gaps are marked.
 
 use jiff::tz::TimeZone;
 use leasehold_display::{
@@ -13,7 +13,7 @@ use super::print::write_stdout;
 use super::{Failure, Output};
 
 const CSV_HEADER: &str = "from,until,tenant,feature,known_seconds,complete,unit_seconds,peak,peak_at,\
-                          time_zone,from_unix_seconds\n";
+                          time_zone,from_unix_seconds";
 
 #[derive(Debug, Serialize)]
 struct TenantHistoryOutput<'a> {
@@ -28,7 +28,7 @@ struct TenantHistoryOutputRow<'a> {
     from_unix_s: i64,
     tenant: &'a str,
     feature: &'a str,
-    /// For how many seconds the use is known. If it is 0, the last three fields are `null`.
+    /// For how many seconds the use is known. If it is 0, the three fields about the use are `null`.
     known_s: u64,
     /// `false`: the time has gaps, so the true numbers may be higher.
     complete: bool,
@@ -36,19 +36,23 @@ struct TenantHistoryOutputRow<'a> {
     /// The highest one-minute average, with one decimal.
     peak: Option<serde_json::Number>,
     peak_at: Option<String>,
+    /// Callers who got no license, for any reason. It is a lower bound.
+    denied_callers: u64,
 }
 
 pub(super) fn print(
     response: &v1::ShowTenantHistoryResponse,
     is_csv: bool,
+    all_columns: bool,
     output: Output,
 ) -> Result<(), Failure> {
     let zone = TimeZone::get(&response.time_zone).unwrap_or(TimeZone::UTC);
     let rows = response.rows.iter().map(|row| TenantHistoryOutputRow::new(row, &zone));
     let time_zone = &response.time_zone;
     if is_csv {
-        let lines: String = rows.map(|row| row.csv_line(time_zone)).collect();
-        return write_stdout(&format!("{CSV_HEADER}{lines}"));
+        let lines: String = rows.map(|row| row.csv_line(time_zone, all_columns)).collect();
+        let more = if all_columns { ",denied_callers" } else { "" };
+        return write_stdout(&format!("{CSV_HEADER}{more}\n{lines}"));
     }
     output
         .print(&TenantHistoryOutput { time_zone, rows: rows.collect() }, |_| text(response, &zone))
@@ -63,6 +67,7 @@ impl<'a> TenantHistoryOutputRow<'a> {
             tenant: &row.tenant,
             feature: &row.feature,
             known_s: row.known_s,
+            denied_callers: row.denied_callers,
             complete: row.is_complete,
             unit_seconds: (row.known_s > 0).then_some(row.unit_s),
             peak: peak(row).and_then(|peak| peak.parse().ok()),
@@ -70,7 +75,7 @@ impl<'a> TenantHistoryOutputRow<'a> {
         }
     }
 
-    fn csv_line(self, time_zone: &str) -> String {
+    fn csv_line(self, time_zone: &str, all_columns: bool) -> String {
         let cells = [
             self.from,
             self.until,
@@ -83,8 +88,9 @@ impl<'a> TenantHistoryOutputRow<'a> {
             self.peak_at.unwrap_or_default(),
             time_zone.to_owned(),
             self.from_unix_s.to_string(),
+            self.denied_callers.to_string(),
         ];
-        cells.join(",") + "\n"
+        cells[..cells.len() - usize::from(!all_columns)].join(",") + "\n"
     }
 }
 
@@ -103,14 +109,17 @@ fn text(response: &v1::ShowTenantHistoryResponse, zone: &TimeZone) -> String {
             .to_owned();
     }
     let from_header = format!("FROM ({})", response.time_zone);
-    let headers = [&*from_header, "TENANT", "FEATURE", "PEAK", "PEAK AT", "AVERAGE"];
-    let mut table = new_table(&headers, &["PEAK", "AVERAGE"]);
+    let headers = [&*from_header, "TENANT", "FEATURE", "BUSIEST MINUTE", "AT", "AVERAGE", "DENIED"];
+    let mut table = new_table(&headers, &["BUSIEST MINUTE", "AVERAGE", "DENIED"]);
     let mut steps: Vec<&[v1::TenantHistoryRow]> =
         response.rows.chunk_by(|row, next| row.from_unix_s == next.from_unix_s).collect();
     // A long gap shows only its first step.
-    steps.dedup_by(|step, previous| step[0].known_s == 0 && previous[0].known_s == 0);
+    steps.dedup_by(|step, previous| {
+        step.iter().chain(*previous).all(|row| row.known_s + row.denied_callers == 0)
+    });
     table.add_rows(steps.into_iter().flatten().map(|row| cells(row, zone)));
-    let mut text = render_table(&table) + "\nPEAK is the highest one-minute average\n";
+    let mut text = render_table(&table)
+        + "\nBUSIEST MINUTE is the highest one-minute average. DENIED includes callers at a cap\n";
     if response.rows.iter().any(|row| !row.is_complete) {
         text.push_str(
             "? or -: a part or all of the time is not known: there was no policy or no leader, or \
@@ -120,7 +129,7 @@ fn text(response: &v1::ShowTenantHistoryResponse, zone: &TimeZone) -> String {
     text
 }
 
-fn cells(row: &v1::TenantHistoryRow, zone: &TimeZone) -> [String; 6] {
+fn cells(row: &v1::TenantHistoryRow, zone: &TimeZone) -> [String; 7] {
     let mark = if row.is_complete { "" } else { "?" };
     let marked = |number: Option<String>| number.map_or("-".to_owned(), |number| number + mark);
     [
@@ -130,6 +139,7 @@ fn cells(row: &v1::TenantHistoryRow, zone: &TimeZone) -> [String; 6] {
         marked(peak(row)),
         if row.unit_s > 0 { format_distinct_minute(row.peak_unix_s, zone) } else { "-".to_owned() },
         marked(average(row.unit_s, row.known_s)),
+        marked((row.known_s + row.denied_callers > 0).then(|| row.denied_callers.to_string())),
     ]
 }
 
@@ -152,9 +162,9 @@ mod tests {
                 peak_minute_unit_s: unit_s,
                 ..v1::TenantHistoryRow::default()
             };
-            let [.., peak, _, average] = cells(&row, &TimeZone::UTC);
+            let [.., peak, _, average, _] = cells(&row, &TimeZone::UTC);
             assert_eq!([peak, average], table);
-            let line = TenantHistoryOutputRow::new(&row, &TimeZone::UTC).csv_line("UTC");
+            let line = TenantHistoryOutputRow::new(&row, &TimeZone::UTC).csv_line("UTC", false);
             assert!(line.contains(csv), "{line}");
         }
     }

@@ -153,6 +153,7 @@ fn a_command_without_certificates_fails_and_names_the_option_plain_text() {
 
 fn example_callers() -> v1::CallerStatus {
     let group = |has_lost_license, reason: v1::Reason, count| v1::HarmedCalls {
+        rule: 0,
         rejection: String::new(),
         has_lost_license,
         reason: i32::from(reason).unsigned_abs(),
@@ -162,6 +163,8 @@ fn example_callers() -> v1::CallerStatus {
         last_unix_s: 1_795_608_100,
     };
     v1::CallerStatus {
+        abandoned: 0,
+        has_no_licenses: false,
         locked_out_clients: Vec::new(),
         condition: v1::CallerCondition::Failing.into(),
         window_s: 600,
@@ -461,7 +464,7 @@ fn without_a_leader_nodes_that_answer_are_not_called_silent() {
     let leaderless = v1::Leaderless { picture_age_ms: 0, voters: vec![voter], needed: 2 };
     let leader_check = LeaderCheck { leaderless: Some(leaderless.into()) };
     let text = status::text(&status::ClusterStatus::from_response(status, &leader_check));
-    assert!(!text.contains("silent") && text.matches("no leader").count() == 2, "{text}");
+    assert!(!text.contains("silent") && text.matches("no leader").count() == 3, "{text}");
 }
 
 /// The text must not mention `cluster init`, because that would bootstrap a second cluster.

@@ -29,6 +29,9 @@ pub(super) struct MonthsOptions {
     /// Prints comma-separated values.
     #[arg(long)]
     csv: bool,
+    /// Adds the column `undeclared` to --csv.
+    #[arg(long, requires = "csv")]
+    all_columns: bool,
     #[command(flatten)]
     connection: AdminOptions,
 }
@@ -67,10 +70,12 @@ struct MonthlyUsageRow {
     set_kind: &'static str,
     counter: String,
     counted: u64,
+    /// The part of `counted` from calls that named a tenant which the policy lacked.
+    undeclared: u64,
 }
 
 pub(super) async fn run(options: MonthsOptions, output: Output) -> Result<(), Failure> {
-    let MonthsOptions { tenants, from, to, csv, connection } = options;
+    let MonthsOptions { tenants, from, to, csv, all_columns, connection } = options;
     let target = connection.target().await?;
     let leader_check = LeaderCheck::fetch(&target).await?;
     let now = timespan::fetch_node_time(&target).await?;
@@ -82,7 +87,7 @@ pub(super) async fn run(options: MonthsOptions, output: Output) -> Result<(), Fa
         MonthlyUsageOutput::from(target.call(target.tenant_usage().usage_by_month(request)).await?);
     if csv {
         months.warnings.iter().for_each(|warning| print_notice(warning));
-        write_stdout(&months.csv())?;
+        write_stdout(&months.csv(all_columns))?;
         return leader_check.require_leader();
     }
     let zone_name = now.time_zone().iana_name().unwrap_or("UTC");
@@ -106,16 +111,21 @@ impl From<v1::UsageByMonthResponse> for MonthlyUsageOutput {
         let hidden = response.hides_unknown_month.then(|| {
             "some usage has no known month: it is shown only without --from and --to".to_owned()
         });
-        let warnings = full.chain(incomplete).chain(hidden).collect();
+        let has_undeclared =
+            response.rows.iter().any(|row| !row.tenant.is_empty() && !row.undeclared.is_empty());
+        let undeclared = has_undeclared.then(|| "some usage is from calls that named a tenant which the policy lacked, so it may be another \
+             customer's: see the column `undeclared` (in CSV with --all-columns)".to_owned());
+        let warnings = full.chain(incomplete).chain(hidden).chain(undeclared).collect();
         let rows = response.rows.into_iter().flat_map(|row| {
             let set_kind = set_kind_name(row.set_kind());
-            let v1::UsageOfMonth { month, tenant, feature, counted, .. } = row;
+            let v1::UsageOfMonth { month, tenant, feature, counted, undeclared, .. } = row;
             BTreeMap::from_iter(counted).into_iter().map(move |(counter, counted)| {
                 MonthlyUsageRow {
                     month: (!month.is_empty()).then(|| month.clone()),
                     tenant: (!tenant.is_empty()).then(|| tenant.clone()),
                     feature: feature.clone(),
                     set_kind,
+                    undeclared: undeclared.get(&counter).copied().unwrap_or(0),
                     counter,
                     counted,
                 }
@@ -126,14 +136,22 @@ impl From<v1::UsageByMonthResponse> for MonthlyUsageOutput {
 }
 
 impl MonthlyUsageOutput {
-    fn csv(&self) -> String {
+    fn csv(&self, all_columns: bool) -> String {
+        let optional = |cell: &dyn std::fmt::Display| {
+            if all_columns { format!(",{cell}") } else { String::new() }
+        };
         let lines = self.rows.iter().map(|row| {
             let MonthlyUsageRow { set_kind, counter, counted, .. } = row;
             let month = row.month.as_deref().unwrap_or_default();
             let tenant = text_cell(row.tenant.as_deref().unwrap_or_default());
-            format!("{month},{tenant},{},{set_kind},{counter},{counted}\n", text_cell(&row.feature))
+            format!(
+                "{month},{tenant},{},{set_kind},{counter},{counted}{}\n",
+                text_cell(&row.feature),
+                optional(&row.undeclared)
+            )
         });
-        let header = "month,tenant,feature,set_kind,counter,counted\n".to_owned();
+        let header =
+            format!("month,tenant,feature,set_kind,counter,counted{}\n", optional(&"undeclared"));
         std::iter::once(header).chain(lines).collect()
     }
 
@@ -143,13 +161,25 @@ impl MonthlyUsageOutput {
             return format!("no usage is recorded for these months\n{warnings}");
         }
         let month_header = format!("MONTH ({zone_name})");
-        let headers = [&*month_header, "TENANT", "FEATURE", "SET KIND", "COUNTER", "COUNTED"];
-        let mut table = new_table(&headers, &["COUNTED"]);
+        let headers =
+            [&*month_header, "TENANT", "FEATURE", "SET KIND", "COUNTER", "COUNTED", "UNDECLARED"];
+        let columns = headers.len() - usize::from(self.rows.iter().all(|row| row.undeclared == 0));
+        let mut table = new_table(&headers[..columns], &headers[5..columns]);
         table.add_rows(self.rows.iter().map(|row| {
             let month = row.month.as_deref().unwrap_or("unknown");
             let tenant = row.tenant.as_deref().unwrap_or(no_tenant);
-            [month, tenant, &row.feature, row.set_kind, &row.counter, &row.counted.to_string()]
-                .map(str::to_owned)
+            [
+                month,
+                tenant,
+                &row.feature,
+                row.set_kind,
+                &row.counter,
+                &row.counted.to_string(),
+                &row.undeclared.to_string(),
+            ]
+            .map(str::to_owned)
+            .into_iter()
+            .take(columns)
         }));
         render_table(&table) + &warnings
     }

@@ -353,7 +353,7 @@ fn the_effective_settings_contain_every_key_of_the_example() {
             parse(text).unwrap().settings().into_iter().filter(Setting::differs_from_default);
         settings.map(|setting| setting.to_string()).collect::<Vec<_>>()
     };
-    assert_eq!(changed(EXAMPLE), Vec::<String>::new());
+    assert_eq!(changed(EXAMPLE), ["engines.tls.require_client_certificate = true"]);
     assert_eq!(
         changed(&format!("{MINIMAL_CONFIG}connections_max = 9\n")),
         ["http.connections_max = 9"]

@@ -141,6 +141,8 @@ fn wire_call(call: &CallRecord, tenant: String, undecided_from_ms: i64) -> v1::D
         rule: wire_rule(call.rule).into(),
         address: call.address.map(|address| address.to_string()).unwrap_or_default(),
         rejection: String::new(),
+        is_below_limit: call.is_below_limit,
+        is_abandoned: call.is_abandoned,
     }
 }
 

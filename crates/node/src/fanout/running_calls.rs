@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use leasehold_core::grantor::{EngineProcess, EngineSlot, RunningCheckout};
+use leasehold_core::grantor::{EngineProcess, EngineSlot, RecentRequest, RunningCheckout};
 use leasehold_core::id::{ClientId, FeatureId, PoolId, TenantId};
 use leasehold_core::tenants::EvictionFilter;
 use serde::{Deserialize, Serialize};
@@ -27,6 +27,9 @@ pub struct CallQuery {
     /// Leaves [`CallSums::units`] and [`CallSums::calls_by_sdk`] empty. They are most of a response.
     #[serde(default)]
     pub omits_breakdown: bool,
+    /// Fills [`ClusterCalls::recent`] and [`CallGroup::calls_by_features`].
+    #[serde(default)]
+    pub with_requests: bool,
     pub eviction: Option<EvictionFilter>,
     pub max_duration_s: BTreeMap<TenantId, u32>,
     /// For calls that have no tenant yet, this comes before `max_duration_s`. `None`: no limit.
@@ -41,6 +44,9 @@ pub struct ClusterCalls {
     pub silent_nodes: Vec<u64>,
     /// A node has restarted or lost its lease. Its calls are missing until they have renewed.
     pub may_lack_calls: bool,
+    /// Several nodes may have seen the same kind of request.
+    #[serde(default)]
+    pub recent: Vec<RecentRequest>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,6 +55,9 @@ pub struct CallGroup {
     pub client_name: String,
     pub running: CallSums,
     pub matching: CallSums,
+    /// The running calls, by the features that each has.
+    #[serde(default)]
+    pub calls_by_features: BTreeMap<BTreeSet<FeatureId>, u64>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,10 +80,14 @@ pub fn merge_responses(responses: NodeResponses<ClusterCalls>) -> ClusterCalls {
         ClusterCalls { silent_nodes: silent_node_ids(&responses), ..ClusterCalls::default() };
     for response in responses.into_values().flatten() {
         merged.may_lack_calls |= response.may_lack_calls;
+        merged.recent.extend(response.recent);
         for (key, group) in response.groups {
             let sum = merged.groups.entry(key).or_default();
             sum.running.add(&group.running);
             sum.matching.add(&group.matching);
+            for (features, calls) in group.calls_by_features {
+                *sum.calls_by_features.entry(features).or_default() += calls;
+            }
             if sum.client_name.is_empty() {
                 sum.client_name = group.client_name;
             }
@@ -94,6 +107,9 @@ pub(crate) async fn local_response(
         calls.add_call(query, &features, checkout, engine);
     };
     let scan = scan_checkouts(context, add).await?;
+    if query.with_requests {
+        calls.recent = context.grantor.recent_requests().await.ok()?;
+    }
     Some(ClusterCalls { may_lack_calls: scan.may_lack_calls, ..calls })
 }
 
@@ -150,6 +166,7 @@ impl CallQuery {
     fn matches<'a>(
         &self,
         call: &RunningCheckout,
+        engine: Option<&EngineProcess>,
         features: impl Iterator<Item = &'a FeatureId>,
     ) -> bool {
         let of_client = self.max_duration_s_by_client.get(&call.client).copied();
@@ -157,10 +174,9 @@ impl CallQuery {
             .filter(|_| call.tag.tenant == TenantId::NONE)
             .unwrap_or_else(|| self.max_duration_s.get(&call.tag.tenant).copied());
         max_s.is_some_and(|max_s| call.age_ms > u64::from(max_s) * 1_000)
-            || self
-                .eviction
-                .as_ref()
-                .is_some_and(|filter| filter.matches(call.client, call.tag, features))
+            || self.eviction.as_ref().is_some_and(|filter| {
+                filter.matches(call.client, call.tag, features) && filter.engine.matches(engine)
+            })
     }
 }
 
@@ -187,7 +203,11 @@ impl ClusterCalls {
         let lines = call.lines.iter();
         let lines =
             lines.filter_map(|line| Some((features.get(&line.pool.whole())?, line.units.get())));
-        let is_match = query.matches(call, lines.clone().map(|(feature, _)| feature));
+        if query.with_requests {
+            let features = lines.clone().map(|(feature, _)| feature.clone()).collect();
+            *group.calls_by_features.entry(features).or_default() += 1;
+        }
+        let is_match = query.matches(call, engine, lines.clone().map(|(feature, _)| feature));
         for sums in
             std::iter::once(&mut group.running).chain(is_match.then_some(&mut group.matching))
         {
@@ -245,13 +265,15 @@ mod tests {
             ..CallQuery::default()
         };
         let calls = [(TenantId::NONE, 1), (TenantId::NONE, 2), (TenantId::NONE, 3), (ACME, 1)];
-        let matches = calls.map(|(tenant, client)| query.matches(&call(tenant, client), [].iter()));
+        let matches =
+            calls.map(|(tenant, client)| query.matches(&call(tenant, client), None, [].iter()));
         assert_eq!(matches, [false, false, true, true]);
     }
 
     #[test]
     fn the_sums_of_a_tenant_stay_exact_with_too_many_clients() {
         let eviction = EvictionFilter {
+            engine: Default::default(),
             client: Some(ClientId(3)),
             tenant: None,
             features: None,
@@ -281,7 +303,7 @@ mod tests {
             engine: EngineSlot::default(),
             lines: ReceiptLines::new([line]).unwrap(),
             since: Moment(0),
-            tag: CallTag { tenant, started_s: 1 },
+            tag: CallTag { tenant, started_s: 1, is_undeclared: false },
             age_ms: 60_000,
         }
     }

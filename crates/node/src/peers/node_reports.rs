@@ -28,7 +28,7 @@ pub fn pack(
     let mut pools = Vec::new();
     if accepts_columns {
         for (node, aged) in &mut reports {
-            aged.report.policy = aged.report.policy.free_parts();
+            aged.report.policy = aged.report.policy.for_status();
             let used = std::mem::take(&mut aged.report.pools);
             pools.push(wire::PoolsOfNode {
                 node_id: node.0,
@@ -92,6 +92,7 @@ mod tests {
         let pools = || (0..).map(|number| PoolId(u32::MAX - number));
         let in_use = pools().map(|pool| (TenantId(u32::MAX), pool, 1_000_000));
         let policy = PolicyReport {
+            undeclared: Vec::new(),
             confirmed_revision: 7,
             free: pools()
                 .take(CAPS_MAX + RESERVATIONS_MAX)

@@ -8,8 +8,8 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use leasehold_actor::{ActorFailure, CancellationToken};
-use leasehold_core::ledger::HolderStep;
 use leasehold_core::ledger::command::Command;
+use leasehold_core::ledger::{CLAIMS_LEVEL, HolderStep};
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::config::NodeConfig;
 use leasehold_node::member::Member;
@@ -28,6 +28,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait for the commit that ends the lease. A node that can't reach a majority must not
 /// delay its stop for longer.
 const LEASE_CLOSE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// The leader records a stop within a second. One that was just elected needs three more.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long to wait until the Raft log is closed and a snapshot is written. Giving up is safe,
 /// because everything that the node has acknowledged is already on disk.
 const LOG_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -102,13 +104,24 @@ impl Node {
 ///
 /// 1. Give up the lease, so that engines can renew their checkouts at other nodes at once.
 /// 2. Add the usage that this node has recorded to the cluster's totals.
-/// 3. Transfer Raft leadership, so that no node has to wait for an election.
+/// 3. Let the leader record the node's last calls, so that the history stays exact.
+/// 4. Transfer Raft leadership, so that no node has to wait for an election.
 async fn prepare_to_stop(Member { grantor, membership, context, .. }: &Member) {
     membership.mark_stopping();
     // Without a quorum, the home of a resident backup set activates it by itself.
     let _ = tokio::time::timeout(LEASE_CLOSE_TIMEOUT, announce_stop(context)).await;
-    give_up_lease(context, grantor.retire().await.unwrap_or_default()).await;
+    let epoch = context.consensus.read(|replica| {
+        replica
+            .ledger
+            .connected_epoch(context.node)
+            .filter(|_| replica.ledger.level() >= CLAIMS_LEVEL)
+    });
+    let is_closed = give_up_lease(context, grantor.retire().await.unwrap_or_default()).await;
     context.journal.flush().await;
+    if let Some(epoch) = epoch.filter(|_| is_closed) {
+        let recorded = context.history.wait_until_stop_is_recorded(context.node, epoch);
+        let _ = tokio::time::timeout(RECORD_TIMEOUT, recorded).await;
+    }
     membership.transfer_leadership().await;
 }
 
@@ -129,10 +142,11 @@ async fn announce_stop(context: &NodeContext) {
     }
 }
 
-/// Commits `CloseLease` and the lists of running calls. Without a majority, the lease expires by itself.
-async fn give_up_lease(context: &NodeContext, mut commands: Vec<Command>) {
+/// Commits `CloseLease` and the lists of running calls. Without a majority, the lease expires by itself,
+/// and this returns `false`.
+async fn give_up_lease(context: &NodeContext, mut commands: Vec<Command>) -> bool {
     if commands.is_empty() {
-        return;
+        return false;
     }
     // The first list shares the entry, so that no check-in comes between the two.
     let further_lists = commands.split_off(commands.len().min(2));
@@ -143,11 +157,11 @@ async fn give_up_lease(context: &NodeContext, mut commands: Vec<Command>) {
         Ok(Ok(_)) => tracing::info!("this node has given up its lease"),
         Ok(Err(error)) => {
             tracing::info!(%error, "this node could not give up its lease: the lease will expire");
-            return;
+            return false;
         }
         Err(_) => {
             tracing::info!("this node could not give up its lease in time: the lease will expire");
-            return;
+            return false;
         }
     }
     let deadline = tokio::time::Instant::now() + LEASE_CLOSE_TIMEOUT;
@@ -157,9 +171,10 @@ async fn give_up_lease(context: &NodeContext, mut commands: Vec<Command>) {
             tracing::info!(
                 "this node could not list all its calls: the units of the others stay frozen"
             );
-            return;
+            break;
         }
     }
+    true
 }
 
 /// Keeps the process of a removed node alive in a container. If the process ended, the container

@@ -45,6 +45,7 @@ mod operator_output;
 mod operators;
 mod other_tools;
 mod overload;
+mod paging;
 mod partitions;
 mod paused_node;
 mod planned_stops;

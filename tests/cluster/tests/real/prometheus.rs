@@ -16,7 +16,7 @@ use leasehold_cluster_tests::{Cluster, ClusterSettings, http_get, wait_until};
 use leasehold_local_cluster::ports::free_address;
 use serde_json::Value;
 
-const NODES: [u64; 3] = [1, 2, 3];
+pub(crate) const NODES: [u64; 3] = [1, 2, 3];
 /// The nodes' addresses in `deploy/prometheus/prometheus.yml`.
 const EXAMPLE_ADDRESSES: [&str; 3] =
     ["east-1.example:7403", "west-1.example:7403", "central-1.example:7403"];
@@ -30,17 +30,16 @@ const TIMEOUT: Duration = Duration::from_secs(40);
 #[tokio::test(flavor = "multi_thread")]
 async fn prometheus_alerts_while_a_node_is_down_and_not_before_or_after() {
     let mut cluster = Cluster::prepare(ClusterSettings::standard());
-    for id in NODES {
-        serve_metrics_over_tls(&mut cluster, id);
-        cluster.start_node(id);
-    }
-    cluster.bootstrap().await;
-    for id in &NODES[1..] {
-        cluster.join(*id, 1).await;
-    }
-    cluster.install_features(&ENTITLED).await;
-    cluster.wait_for_voters(NODES.len()).await;
-    let prometheus = Prometheus::start(&mut cluster).await;
+    form_with_tls_metrics(&mut cluster, &ENTITLED).await;
+    let no_alertmanager = free_address().unwrap();
+    let config = replace_checked(
+        shipped_config(&mut cluster, no_alertmanager),
+        "_interval: 10s",
+        "_interval: 1s",
+    );
+    let prometheus =
+        Prometheus::start(&cluster, &config, &shorten_alert_delays(&read_shipped("rules.yml")))
+            .await;
 
     let healthy_query = format!(
         "sum(min_over_time(leasehold_ready[{HEALTHY_SCRAPES}s])) == 3 and \
@@ -83,6 +82,19 @@ async fn prometheus_alerts_while_a_node_is_down_and_not_before_or_after() {
     .await;
 }
 
+pub(crate) async fn form_with_tls_metrics(cluster: &mut Cluster, features: &[(&str, u64)]) {
+    for id in NODES {
+        serve_metrics_over_tls(cluster, id);
+        cluster.start_node(id);
+    }
+    cluster.bootstrap().await;
+    for id in &NODES[1..] {
+        cluster.join(*id, 1).await;
+    }
+    cluster.install_features(features).await;
+    cluster.wait_for_voters(NODES.len()).await;
+}
+
 /// Changes a node's configuration to TLS for metrics. The files in `deploy/` expect that, because a
 /// node serves metrics to other machines only over TLS.
 fn serve_metrics_over_tls(cluster: &mut Cluster, id: u64) {
@@ -101,26 +113,36 @@ fn serve_metrics_over_tls(cluster: &mut Cluster, id: u64) {
     std::fs::write(layout.config_path(), config.replace(&plain, &tls)).unwrap();
 }
 
+pub(crate) fn read_shipped(name: &str) -> String {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
+    std::fs::read_to_string(root.join("deploy/prometheus").join(name)).unwrap()
+}
+
+/// `prometheus.yml` with the addresses of this test.
+pub(crate) fn shipped_config(cluster: &mut Cluster, alertmanager: SocketAddr) -> String {
+    let mut config = replace_checked(
+        read_shipped("prometheus.yml"),
+        "localhost:9093",
+        &alertmanager.to_string(),
+    );
+    for (id, example) in NODES.into_iter().zip(EXAMPLE_ADDRESSES) {
+        config = replace_checked(config, example, &cluster.layout(id).ports.http.to_string());
+    }
+    config
+}
+
 /// A running Prometheus. Dropping this ends the process.
-struct Prometheus {
+pub(crate) struct Prometheus {
     child: Child,
     address: SocketAddr,
 }
 
 impl Prometheus {
-    async fn start(cluster: &mut Cluster) -> Self {
-        let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
-        let deploy = deploy.join("deploy/prometheus");
-        let read = |name: &str| std::fs::read_to_string(deploy.join(name)).unwrap();
-        let mut config = replace_checked(read("prometheus.yml"), "_interval: 10s", "_interval: 1s");
-        for (id, example) in NODES.into_iter().zip(EXAMPLE_ADDRESSES) {
-            config = replace_checked(config, example, &cluster.layout(id).ports.http.to_string());
-        }
+    pub(crate) async fn start(cluster: &Cluster, config: &str, rules: &str) -> Self {
         // The configuration names the certificates relative to its own folder.
         let path = cluster.path("prometheus.yml");
         std::fs::write(&path, config).unwrap();
-        std::fs::write(cluster.path("rules.yml"), shorten_alert_delays(&read("rules.yml")))
-            .unwrap();
+        std::fs::write(cluster.path("rules.yml"), rules).unwrap();
 
         let address = free_address().unwrap();
         let log = std::fs::File::create(cluster.path("prometheus.log")).unwrap();
@@ -142,7 +164,7 @@ impl Prometheus {
     }
 
     /// The value that a query has now; `None` if it has none.
-    async fn value(&self, query: &str) -> Option<String> {
+    pub(crate) async fn value(&self, query: &str) -> Option<String> {
         let result = self.query(query).await?;
         result.first()?["value"][1].as_str().map(str::to_owned)
     }
@@ -154,7 +176,7 @@ impl Prometheus {
     }
 
     /// The alerts in these series, each as `Alert instance`.
-    async fn firing_alerts(&self, alerts: &str) -> BTreeSet<String> {
+    pub(crate) async fn firing_alerts(&self, alerts: &str) -> BTreeSet<String> {
         let series = self.query(alerts).await.expect("Prometheus answers");
         let name = |series: &Value| {
             let label = |name: &str| series["metric"][name].as_str().unwrap_or("-").to_owned();
@@ -208,7 +230,7 @@ fn shorten_alert_delays(rules: &str) -> String {
 }
 
 /// Like `str::replace`, but panics if `old` is not in the text.
-fn replace_checked(text: String, old: &str, new: &str) -> String {
+pub(crate) fn replace_checked(text: String, old: &str, new: &str) -> String {
     assert!(text.contains(old), "`{old}` is not in the file any more:\n{text}");
     text.replace(old, new)
 }

@@ -57,8 +57,12 @@ impl CallFacts {
         })
     }
 
-    fn max_duration_ms(&self, policy: &ActivePolicy) -> Option<u64> {
-        Some(u64::from(policy.rules(self.tenant(policy))?.max_duration_s?) * 1_000)
+    fn max_duration_ms(&self, catalog: &Catalog) -> Option<u64> {
+        let limit_s = match catalog.policy.rules(self.tenant(&catalog.policy)) {
+            Some(rules) => rules.max_duration_s,
+            None => catalog.former_max_durations_s.get(&self.tag.tenant).copied(),
+        };
+        Some(u64::from(limit_s?) * 1_000)
     }
 }
 
@@ -178,7 +182,8 @@ impl SimWorld {
         if !call.began_undated && error_ms > AGE_TOLERANCE_MS && self.is_ready(process) {
             self.record_violation(format!("the start in {receipt:?} is off by {error_ms} ms"));
         }
-        *self.tenants.granted_lines.entry(tenant).or_default() += call.lines.len() as u64;
+        *self.tenants.granted_lines.entry(call.tag.account()).or_default() +=
+            call.lines.len() as u64;
         self.tenants.calls.insert(receipt.checkout, call);
         self.check_reserved_lines(process, receipt);
         self.check_caps(process, receipt, &request.lines);
@@ -203,7 +208,7 @@ impl SimWorld {
         let id = holder.and_then(|engine| self.checkout_of(engine));
         let Some(call) = id.and_then(|id| self.tenants.calls.get(&id)) else { return };
         let catalog = &self.processes[process].catalog;
-        let limit_ms = call.max_duration_ms(&catalog.policy).unwrap_or(u64::MAX);
+        let limit_ms = call.max_duration_ms(catalog).unwrap_or(u64::MAX);
         let true_age_ms = (self.now - call.granted_at) / MS;
         let ledger_age_ms = call.tag.age_ms(self.raft.ledger.clock_ms()).unwrap_or(0);
         let is_overdue = ledger_age_ms.saturating_sub(AGE_TOLERANCE_MS) > limit_ms;

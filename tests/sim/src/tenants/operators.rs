@@ -139,6 +139,7 @@ impl SimWorld {
         let older_than_ms = rng.below(2 * self.plan.timings.lease_ms);
         // An index beyond a list leaves the condition out.
         let filter = EvictionFilter {
+            engine: Default::default(),
             client: CLIENTS.get(rng.index(5)).map(|name| ClientId::from_name(name)),
             tenant: TENANTS.get(rng.index(10)).and_then(|name| ledger.tenant_id(name)),
             features: ["asr.*", "tts.chris"].get(rng.index(6)).map(|pattern| parse(pattern)),

@@ -23,9 +23,13 @@ impl<Timer> Testbed<Timer> {
 
     /// Shuts a node down cleanly: it gives up its lease, and ends when that is committed.
     pub(crate) fn stop(&mut self, node: NodeIndex) {
+        self.stop_within(node, STOP_MS);
+    }
+
+    pub(crate) fn stop_within(&mut self, node: NodeIndex, exit_after_ms: u64) {
         let close = self.at_machine(node, Grantor::retire);
         self.propose(close.unwrap_or_default());
-        self.enqueue(STOP_MS, TestbedEvent::Exit(node, self.machines[node].process));
+        self.enqueue(exit_after_ms, TestbedEvent::Exit(node, self.machines[node].process));
     }
 
     /// Ends a process that has given up its lease. If it leads, another node takes over at once.

@@ -125,7 +125,9 @@ impl Judge<'_> {
         (0..ENGINES).try_for_each(|engine| {
             let wanted = (failure, outcome, Some(engine_address(engine)));
             let rows = self.reports.denials.values().filter(|(listed_ms, call)| {
-                span_ms.contains(listed_ms) && (call.failure, call.outcome, call.address) == wanted
+                !call.is_abandoned
+                    && span_ms.contains(listed_ms)
+                    && (call.failure, call.outcome, call.address) == wanted
             });
             let truth = self
                 .truth

@@ -117,6 +117,8 @@ impl SceneKind {
                 | Self::BackupDrill
                 | Self::SiteDrained
                 | Self::NodeUnreachable
+                | Self::EngineCrash
+                | Self::NodeStop
         )
     }
 }

@@ -39,6 +39,7 @@ pub(super) enum WitnessTimer {
     CallEnds(EngineIndex, CheckoutKey),
     Scene(SceneStep),
     Record,
+    RecordOnce,
     Survey,
 }
 
@@ -148,6 +149,7 @@ impl WitnessWorld {
                 self.reports.record(&mut self.cluster, &mut self.rng);
                 self.cluster.set_timer(POLL_INTERVAL_MS, timer);
             }
+            WitnessTimer::RecordOnce => self.reports.record(&mut self.cluster, &mut self.rng),
             WitnessTimer::Survey => {
                 self.reports.survey(&self.cluster);
                 self.cluster.set_timer(SURVEY_INTERVAL_MS, timer);
@@ -171,7 +173,11 @@ impl WitnessWorld {
             SceneStep::CrashEngine(engine) => self.crash_engine(engine),
             SceneStep::SetIsolated(node, is_isolated) => cluster.set_isolated(node, is_isolated),
             SceneStep::Kill(node) => cluster.kill(node),
-            SceneStep::Stop(node) => cluster.stop(node),
+            SceneStep::Stop(node) => {
+                // A node exits once the leader has recorded the second of its stop.
+                cluster.stop_within(node, 1_200);
+                cluster.set_timer(1_100, WitnessTimer::RecordOnce);
+            }
             SceneStep::PowerOff(node) => cluster.power_off(node),
             SceneStep::Replace(node) => cluster.replace(node),
             SceneStep::Start(node) => cluster.start(node),
@@ -214,7 +220,6 @@ impl WitnessWorld {
         for stage in std::mem::take(&mut state.calls).into_values() {
             if let CallStage::Licensed { license } = stage {
                 self.note_end(license, expired_ms);
-                self.note_failure(engine, CallFailure::LostLicense, now_ms, expired_ms);
             }
         }
         self.engines[engine] = None;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use leasehold_core::id::{ClientId, PoolId, TenantId};
+use leasehold_core::ledger::Ledger;
 use leasehold_core::tenants::{ActivePolicy, Cap};
 use leasehold_node::actors::history::tenant_query::{CapHistory, days_above_caps};
 use leasehold_node::actors::node_context::NodeContext;
@@ -10,27 +11,28 @@ use leasehold_node::fanout::running_calls::{CallQuery, ClusterCalls, scan_cluste
 use leasehold_wire::v1;
 
 use super::evict::{evicted_calls, old_sdk_warning};
+use super::newly_denied::PolicyComparison;
 
 pub(super) async fn predict(
     context: &NodeContext,
     before: &ActivePolicy,
-    after: &ActivePolicy,
+    changed: &Ledger,
     warnings: &mut Vec<String>,
 ) -> v1::PolicyEffects {
+    let after = changed.policy();
     let found = scan_cluster(context, &query_for_old_calls(after)).await;
     warnings.extend(old_sdk_warning(&found));
-    let changed = after.caps().iter().filter(|(pool, cap)| before.caps().get(pool) != Some(cap));
-    let new_caps: Vec<(&PoolId, &Cap)> = changed.collect();
-    if new_caps.iter().any(|(_, cap)| before.rules(cap.tenant).is_none()) {
-        let text = "new tenants have no history, and calls that named them so far belong to their \
-                    clients' default tenants. To measure a tenant's use, first apply it without caps";
-        warnings.push(text.to_owned());
-    }
+    let new_caps: Vec<(&PoolId, &Cap)> =
+        after.caps().iter().filter(|(pool, cap)| before.caps().get(pool) != Some(cap)).collect();
+    let comparison = PolicyComparison::new(before, changed, &found);
     let caps = new_caps.iter().map(|(_, cap)| (*cap).clone()).collect();
-    let history = days_above_caps(context, caps).await.unwrap_or_else(|status| {
-        warnings.push(format!("the history was not checked: {}", status.message()));
-        CapHistory { recorded_days: 0, days_by_cap: Vec::new() }
-    });
+    let history = days_above_caps(context, caps, comparison.reserved.clone()).await.unwrap_or_else(
+        |status| {
+            warnings.push(format!("the history was not checked: {}", status.message()));
+            CapHistory::default()
+        },
+    );
+    warnings.extend(comparison.warnings(&history.shared_peaks));
     let in_use = units_by_cap(after, &found);
     let name_of = |id: TenantId| after.tenants().get(&id).map(|tenant| tenant.name.to_string());
     let rows = new_caps.into_iter().enumerate().map(|(index, (pool, cap))| {
@@ -47,6 +49,7 @@ pub(super) async fn predict(
     });
     let exceeded = rows.filter(|row| row.units_in_use > row.cap || !row.days_above.is_empty());
     v1::PolicyEffects {
+        denied: comparison.newly_denied(),
         exceeded_caps: exceeded.collect(),
         evicted: evicted_calls(&found, |id, client| name_of(tenant_under(after, id, client))),
         silent_nodes: found.silent_nodes,
@@ -55,9 +58,16 @@ pub(super) async fn predict(
     }
 }
 
+/// For a dry run, which can't judge the caps of new tenants.
+pub(super) fn new_tenants_warning(before: &ActivePolicy, after: &ActivePolicy) -> Option<String> {
+    let text = "new tenants have no history, and calls that named them so far belong to their \
+                clients' default tenants. To measure a tenant's use, first apply it without caps";
+    after.caps().values().any(|cap| before.rules(cap.tenant).is_none()).then(|| text.to_owned())
+}
+
 /// Matches the calls that are older than their `max_duration` under `policy`.
 fn query_for_old_calls(policy: &ActivePolicy) -> CallQuery {
-    let mut query = CallQuery { by_client: true, ..CallQuery::default() };
+    let mut query = CallQuery { by_client: true, with_requests: true, ..CallQuery::default() };
     for (&id, tenant) in policy.tenants() {
         let max_s = tenant.rules.max_duration_s;
         query.max_duration_s.extend(max_s.map(|max_s| (id, max_s)));
@@ -85,7 +95,11 @@ fn units_by_cap(policy: &ActivePolicy, found: &ClusterCalls) -> BTreeMap<PoolId,
 }
 
 /// A running call keeps its tenant. One that has none joins its client's default tenant.
-fn tenant_under(policy: &ActivePolicy, tenant: TenantId, client: Option<ClientId>) -> TenantId {
+pub(super) fn tenant_under(
+    policy: &ActivePolicy,
+    tenant: TenantId,
+    client: Option<ClientId>,
+) -> TenantId {
     if tenant == TenantId::NONE {
         policy.default_tenant(client.unwrap_or_default())
     } else {

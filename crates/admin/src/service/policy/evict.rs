@@ -13,7 +13,7 @@ use std::time::Duration;
 use leasehold_core::id::{ClientId, ShortText, TenantId};
 use leasehold_core::ledger::command::Command;
 use leasehold_core::ledger::{Ledger, TenantCommand};
-use leasehold_core::tenants::{CallTag, EvictionFilter};
+use leasehold_core::tenants::{CallTag, EngineFilter, EvictionFilter, REVISIONS_LEVEL};
 use leasehold_core::time::Moment;
 use leasehold_display::{format_count, format_duration, format_list};
 use leasehold_node::actors::node_context::NodeContext;
@@ -26,7 +26,7 @@ use tonic::{Request, Status};
 
 use super::require_tenants_level;
 use super::warnings::{describe_unknown_feature, licensed_features, matches_any};
-use crate::service::orders::{commit_order, parse_order};
+use crate::service::orders::{commit_order, parse_order, require_level};
 
 /// How far this replica's clock may be behind a grantor's: it lags by the time of a slow commit.
 const REPLICA_LAG_MS: u64 = 1_000;
@@ -73,6 +73,7 @@ pub(super) async fn evict(
             may_lack_calls: found.may_lack_calls,
             warnings: warnings.into_iter().flatten().collect(),
             free_within_ms: timings.unfreeze_after_ms(),
+            knows_engines: true,
         }
     }))
 }
@@ -108,13 +109,22 @@ pub(super) fn cutoff_and_wait_ms(clock_ms: u64, older_than_ms: u64) -> (u32, u64
 
 /// The conditions, for the event log. The client comes last, because a long text is cut.
 fn describe_calls(request: &v1::EvictRequest) -> Result<ShortText, Status> {
-    let v1::EvictRequest { client, tenant, feature, older_than_ms, .. } = request;
+    let v1::EvictRequest { client, tenant, feature, older_than_ms, address, process, .. } = request;
     let age = if *older_than_ms == 0 { String::new() } else { format_duration(*older_than_ms) };
-    let all = [("older than", &age), ("tenant", tenant), ("feature", feature), ("client", client)];
+    let all = [
+        ("older than", &age),
+        ("tenant", tenant),
+        ("feature", feature),
+        ("process", process),
+        ("address", address),
+        ("client", client),
+    ];
     let given = all.into_iter().filter(|(_, value)| !value.is_empty());
     let conditions: Vec<String> = given.map(|(name, value)| format!("{name} {value}")).collect();
     if conditions.is_empty() {
-        return Err(Status::invalid_argument("name a client, a tenant, a feature or an age"));
+        return Err(Status::invalid_argument(
+            "name a client, an address, a process, a tenant, a feature or an age",
+        ));
     }
     Ok(ShortText::from_text_lossy(&conditions.join(", ")))
 }
@@ -126,7 +136,12 @@ fn parse_filter(
 ) -> Result<EvictionFilter, Status> {
     require_tenants_level(ledger)?;
     let v1::EvictRequest { client, tenant, feature, .. } = request;
-    let mut filter = EvictionFilter { client: None, tenant: None, features: None, started_by_s };
+    let engine = parse_engine_filter(request)?;
+    if engine != EngineFilter::default() {
+        require_level(ledger, REVISIONS_LEVEL, "evictions by address or process")?;
+    }
+    let mut filter =
+        EvictionFilter { engine, client: None, tenant: None, features: None, started_by_s };
     if !client.is_empty() {
         filter.client = Some(parse_client_id(client));
     }
@@ -139,6 +154,31 @@ fn parse_filter(
         if !matches_any(feature, &features) {
             return Err(Status::not_found(describe_unknown_feature(feature, &features)));
         }
+    }
+    Ok(filter)
+}
+
+fn parse_engine_filter(request: &v1::EvictRequest) -> Result<EngineFilter, Status> {
+    let mut filter = EngineFilter::default();
+    if !request.address.is_empty() {
+        let address: IpAddr = request.address.parse().map_err(|_| {
+            Status::invalid_argument("address: expected an ADDRESS of `leasehold who --by engine`")
+        })?;
+        filter.address = Some(address.to_canonical());
+    }
+    let digits = &request.process;
+    if !digits.is_empty() {
+        let bytes = (0..digits.len())
+            .step_by(2)
+            .map(|at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok());
+        filter.instance = bytes
+            .collect::<Option<Vec<u8>>>()
+            .filter(|bytes| (4..=16).contains(&bytes.len()))
+            .ok_or_else(|| {
+                Status::invalid_argument(
+                    "process: expected a PROCESS of `leasehold who --by engine`, such as 3fa85f64",
+                )
+            })?;
     }
     Ok(filter)
 }

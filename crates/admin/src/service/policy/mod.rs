@@ -8,11 +8,12 @@
 //! |---|---|
 //! | `parse`, `render` | the policy's file, and the difference between two policies |
 //! | `warnings`, `suggestion` | likely mistakes |
-//! | `effects` | what a dry run predicts from running calls and the history |
+//! | `effects`, `newly_denied` | what a change means for running and recent calls, and the history |
 //! | `evict` | orders to take licenses back |
 
 mod effects;
 mod evict;
+mod newly_denied;
 mod parse;
 mod render;
 mod suggestion;
@@ -28,11 +29,12 @@ use leasehold_core::analysis::preview;
 use leasehold_core::id::ShortText;
 use leasehold_core::ledger::command::{Command, CommandRefusal};
 use leasehold_core::ledger::{Ledger, TenantCommand, TenantRefusal, UNLIMITED_LEVEL};
-use leasehold_core::tenants::{ActivePolicy, Policy, TENANTS_LEVEL};
+use leasehold_core::tenants::{ActivePolicy, Policy, REVISIONS_LEVEL, TENANTS_LEVEL};
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_wire::v1;
 use leasehold_wire::v1::policies_server::Policies;
 use parse::{PolicyFile, parse_policy_file};
+pub(super) use suggestion::did_you_mean;
 use tonic::{Request, Response, Status};
 use warnings::policy_warnings;
 pub(super) use warnings::{strict_caps_warning, strictly_capped_tenants};
@@ -58,7 +60,8 @@ pub struct PolicyService {
 /// A change that a copy of the ledger has accepted.
 struct PolicyPlan {
     before: Arc<ActivePolicy>,
-    after: Arc<ActivePolicy>,
+    /// The ledger with the new policy.
+    after: Box<Ledger>,
     command: Command,
     changes: Vec<v1::PolicyChange>,
     warnings: Vec<String>,
@@ -77,18 +80,40 @@ impl Policies for PolicyService {
             let max_s = MAX_WAIT_MS / 1_000;
             return Err(Status::invalid_argument(format!("the wait may be {max_s} s at most")));
         }
-        let file = run_blocking(move || read_request(&request)).await?;
+        let file = match request.revision {
+            Some(_) if request.remove || !request.file.is_empty() => {
+                return Err(Status::invalid_argument(
+                    "set only one of `file`, `remove` and `revision`",
+                ));
+            }
+            Some(revision) => {
+                self.wait_for_revision(revision).await;
+                let policy = self
+                    .context
+                    .consensus
+                    .read(|replica| find_revision(&replica.ledger, revision))?;
+                PolicyFile { policy: policy.to_policy(), ..PolicyFile::default() }
+            }
+            None => run_blocking(move || read_request(&request)).await?,
+        };
         let PolicyPlan { before, after, command, changes, mut warnings } =
             self.plan(file.policy, if_revision.or(file.replaces_revision)).await?;
         let mut revision = before.revision();
-        let mut effects = None;
+        let mut response = v1::ApplyPolicyResponse::default();
         if dry_run {
             warnings.extend(self.staleness_warning().await);
-            effects = Some(effects::predict(&self.context, &before, &after, &mut warnings).await);
+            warnings.extend(effects::new_tenants_warning(&before, after.policy()));
+            response.effects =
+                Some(effects::predict(&self.context, &before, &after, &mut warnings).await);
         } else {
             if !changes.is_empty() {
                 commit_order(&self.context, order, command).await?;
-                revision = after.revision();
+                revision = after.policy().revision();
+                response.replaced_revision =
+                    after.earlier_policies().last().map(|policy| policy.revision());
+                // This comes after the commit, so that it delays no repair.
+                response.applied_effects =
+                    Some(effects::predict(&self.context, &before, &after, &mut warnings).await);
             } else if self.committed_revision().await? != revision {
                 return Err(Status::unavailable(
                     "the cluster has a newer policy than this node: try again, or another node",
@@ -99,13 +124,13 @@ impl Policies for PolicyService {
         let unconfirmed_nodes =
             self.context.consensus.read(|replica| unconfirmed_nodes(&replica.ledger, revision));
         let response =
-            v1::ApplyPolicyResponse { revision, changes, warnings, unconfirmed_nodes, effects };
+            v1::ApplyPolicyResponse { revision, changes, warnings, unconfirmed_nodes, ..response };
         Ok(Response::new(response))
     }
 
     async fn show_policy(
         &self,
-        _request: Request<v1::ShowPolicyRequest>,
+        request: Request<v1::ShowPolicyRequest>,
     ) -> Result<Response<v1::ShowPolicyResponse>, Status> {
         let staleness = self.staleness_warning().await;
         let ledger = self.context.consensus.read(|replica| replica.ledger.clone());
@@ -113,6 +138,15 @@ impl Policies for PolicyService {
         let show = move || {
             ledger.bootstrap_config().ok_or_else(not_bootstrapped)?;
             let revision = ledger.policy().revision();
+            if let Some(earlier) = request.get_ref().revision.filter(|wanted| *wanted != revision) {
+                let toml =
+                    render::render_earlier_file(&*find_revision(&ledger, earlier)?, revision);
+                return Ok(v1::ShowPolicyResponse {
+                    revision: earlier,
+                    toml,
+                    ..Default::default()
+                });
+            }
             let mut warnings = policy_warnings(&ledger, engines_use_tls);
             warnings.extend(staleness);
             Ok(v1::ShowPolicyResponse {
@@ -159,8 +193,8 @@ impl PolicyService {
             let command = Command::Tenants(TenantCommand::SetPolicy { after: revision, policy });
             let (changed, _) =
                 preview::dry_run(&ledger, &command).map_err(|refusal| refusal_status(&refusal))?;
-            let after = Arc::clone(changed.policy());
-            let changes = render::differences(&before.to_policy(), &after.to_policy());
+
+            let changes = render::differences(&before.to_policy(), &changed.policy().to_policy());
             if let Some(expected) = expected
                 && expected != revision
                 && !changes.is_empty()
@@ -172,7 +206,7 @@ impl PolicyService {
                 )));
             }
             let warnings = policy_warnings(&changed, engines_use_tls);
-            Ok(PolicyPlan { before, after, command, changes, warnings })
+            Ok(PolicyPlan { before, after: Box::new(changed), command, changes, warnings })
         })
         .await
     }
@@ -215,6 +249,18 @@ fn read_request(request: &v1::ApplyPolicyRequest) -> Result<PolicyFile, Status> 
     } else {
         Err(Status::invalid_argument("set either `file` or `remove`"))
     }
+}
+
+fn find_revision(ledger: &Ledger, revision: u64) -> Result<Arc<ActivePolicy>, Status> {
+    require_level(ledger, REVISIONS_LEVEL, "earlier revisions")?;
+    let mut kept = ledger.earlier_policies().iter().chain([ledger.policy()]);
+    kept.find(|policy| policy.revision() == revision).cloned().ok_or_else(|| {
+        let oldest = ledger.earlier_policies().first().unwrap_or(ledger.policy()).revision();
+        Status::not_found(format!(
+            "the cluster has no revision {revision} of the policy: it keeps {oldest} to {}",
+            ledger.policy().revision()
+        ))
+    })
 }
 
 /// A ledger that lacks `revision` knows no confirmation of it.

@@ -19,6 +19,15 @@ pub(super) fn render_file(policy: &ActivePolicy) -> String {
     format!("# {comment}\nreplaces_revision = {}\n{tenants}", policy.revision())
 }
 
+/// A file that replaces the revision `in_force` by an earlier one.
+pub(super) fn render_earlier_file(policy: &ActivePolicy, in_force: u64) -> String {
+    let tenants = render_tenants(&policy.to_policy());
+    format!(
+        "# Revision {}, which is no longer in force.\nreplaces_revision = {in_force}\n{tenants}",
+        policy.revision()
+    )
+}
+
 /// The default tenant comes last, also if the policy leaves it out.
 pub(super) fn render_tenants(policy: &Policy) -> String {
     let declared = policy.tenants.keys().map(TenantName::as_str);

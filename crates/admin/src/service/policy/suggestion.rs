@@ -4,7 +4,7 @@
 const MAX_EDIT_DISTANCE: usize = 2;
 
 /// Returns a remark to append to `unknown`, or an empty text if no known name is similar.
-pub(super) fn did_you_mean<'a>(unknown: &str, known: impl IntoIterator<Item = &'a str>) -> String {
+pub(crate) fn did_you_mean<'a>(unknown: &str, known: impl IntoIterator<Item = &'a str>) -> String {
     let unknown = unknown.to_lowercase();
     let distances = known.into_iter().map(|name| (strsim::osa_distance(&unknown, name), name));
     let closest = distances.min().filter(|(distance, _)| *distance <= MAX_EDIT_DISTANCE);

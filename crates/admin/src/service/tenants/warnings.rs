@@ -1,17 +1,58 @@
 //! The warnings of `leasehold status` and the dashboard about a policy that does not fully hold.
 
+use std::collections::BTreeSet;
+
+use leasehold_core::grantor::message::GrantorReport;
 use leasehold_core::ledger::Ledger;
 use leasehold_core::ledger::event::EventKind;
 use leasehold_display::format_list;
 use leasehold_wire::v1::WarningKind;
 
+use crate::service::policy::did_you_mean;
 use crate::service::warnings::Warning;
 
 /// Healthy nodes confirm a policy within a few heartbeats, which needs no warning.
 const ROLLOUT_HEARTBEATS: u64 = 5;
+const MAX_UNDECLARED: usize = 10;
 
 pub(crate) fn collect(ledger: &Ledger) -> impl Iterator<Item = Warning> {
     short_reservations(ledger).into_iter().chain(unconfirmed_policy(ledger))
+}
+
+/// Names the clients whose calls are billed to their default tenant, although they name another.
+pub(crate) fn undeclared_tenants<'a>(
+    ledger: &Ledger,
+    reports: impl Iterator<Item = &'a GrantorReport>,
+) -> Option<Warning> {
+    let policy = ledger.policy();
+    let requests = reports.flat_map(|report| &report.policy.undeclared);
+    let requests =
+        requests.filter(|kind| policy.is_undeclared(kind.tenant.as_ref())).take(MAX_UNDECLARED);
+    let texts: BTreeSet<String> = requests
+        .filter_map(|kind| {
+            let billed = ledger.tenant_name(policy.default_tenant(kind.client))?;
+            let named = describe_undeclared(ledger, kind.tenant.as_ref()?.as_str());
+            Some(format!("client {} names {named}, which counts for {billed}", kind.client_name))
+        })
+        .collect();
+    let text = format!(
+        "calls name tenants that the policy lacks: {}. Correct the engines or the policy. `leasehold usage \
+         months --all-tenants` shows this usage apart",
+        Vec::from_iter(texts.iter().map(String::as_str)).join("; ")
+    );
+    (!texts.is_empty()).then(|| Warning::new(WarningKind::UndeclaredTenant, text))
+}
+
+/// A name that resembles no tenant is left out, because it may be a caller's personal data.
+fn describe_undeclared(ledger: &Ledger, name: &str) -> String {
+    if ledger.tenant_id(name).is_some() {
+        return format!("the removed tenant `{name}`");
+    }
+    let declared = ledger.policy().tenants().values().map(|tenant| tenant.name.as_str());
+    match did_you_mean(name, declared).as_str() {
+        "" => "an unknown tenant".to_owned(),
+        suggestion => format!("`{name}`{suggestion}"),
+    }
 }
 
 fn short_reservations(ledger: &Ledger) -> Option<Warning> {

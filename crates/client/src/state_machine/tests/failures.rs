@@ -41,6 +41,17 @@ fn a_caller_is_reported_under_its_one_request_id_unless_a_node_has_decided_it() 
 }
 
 #[test]
+fn a_denied_caller_is_reported_if_it_gives_up_during_a_retry() {
+    let mut machine = machine_with_nodes(1);
+    machine.checkout(0, checkout_request());
+    let first = only_call(&mut machine);
+    machine.on_call_ended(0, first.id, Ok(checkout_denied(Reason::Exhausted)));
+    next_call(&mut machine);
+    machine.tick(60_000);
+    assert_eq!(machine.failure_report(60_000).unwrap().failures[0].reason(), Reason::Exhausted);
+}
+
+#[test]
 fn a_lapse_is_reported_with_its_replacement_until_a_node_has_it() {
     let mut machine = machine_with_nodes(1);
     machine.checkout(GRANTED_MS, checkout_request());

@@ -119,6 +119,7 @@ impl Grantor {
         let checkout = self.checkouts.get(receipt.checkout);
         let ends_checkout =
             checkout.is_some_and(|checkout| checkout.state == CheckoutState::Running);
+        self.observe_checkin(now.steady, receipt.checkout, receipt.node);
         let has_ended_here = self.end_local_checkout(now, &receipt)?;
         if has_ended_here || self.are_units_frozen(&receipt) {
             if !has_ended_here {
@@ -158,8 +159,9 @@ impl Grantor {
             return;
         }
         let lines = checkout.lines.clone();
-        let tenant = checkout.origin.tag.tenant;
-        self.uncount_grant(tenant, &lines);
+        let account = checkout.origin.tag.account();
+        self.uncount_grant(account, &lines);
+        self.observe_checkin(now.steady, id, self.config.node);
         self.end_checkout(now, id);
         self.checkouts.remove_ended(id);
         self.send_next_operation(now);

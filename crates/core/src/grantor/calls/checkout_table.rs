@@ -38,7 +38,7 @@ const MAX_EXPIRY_CHECKS_PER_TICK: usize = 1_024;
 const GENERATION_SHIFT: u32 = 44;
 
 // With one line, a checkout's record needs no heap allocation.
-const _: () = assert!(size_of::<Checkout>() <= 112, "a million checkouts must fit into 200 MB");
+const _: () = assert!(size_of::<Checkout>() <= 120, "a million checkouts must fit into 200 MB");
 
 /// The request that was granted, and its client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -35,7 +35,7 @@ use crate::limits::{
     WAITING_RETRIES_PER_REQUEST_MAX,
 };
 use crate::receipt::{Receipt, ReceiptError};
-use crate::tenants::{CallTag, PolicyRule};
+use crate::tenants::CallTag;
 use crate::time::{Moment, Now};
 
 /// The longest time that a request with `wait_ms` = 0 stays queued while the node asks the leader
@@ -93,6 +93,7 @@ impl Grantor {
         if let Some(denial) = self.immediate_denial(now, right, &item.lines, item.engine_build) {
             return Err(denial);
         }
+        self.remember_request(now.steady, item, content_hash);
         if let Some(denial) = self.access_denial(Some(item.client), tenant, &item.lines) {
             return Err(self.soften_catalog_denial(now, denial));
         }
@@ -105,7 +106,7 @@ impl Grantor {
         // `Denied` was handled above, so any right but `Leased` means that the node is isolated
         // from the leader.
         let is_isolated = right != GrantingRight::Leased;
-        let origin = origin_of(item, tenant, content_hash);
+        let origin = self.origin_of(item, tenant, content_hash);
         let scope = self.pool_scope(&item.lines, item.engine_build, tenant, PoolReach::OwnFirst);
         let has_permits = self.has_free_permits(right, tenant, &item.lines);
         if has_permits
@@ -222,6 +223,25 @@ impl Grantor {
         }
     }
 
+    fn origin_of(
+        &self,
+        item: &CheckoutItem,
+        tenant: TenantId,
+        content_hash: u32,
+    ) -> CheckoutOrigin {
+        let is_undeclared =
+            self.has_claims && self.catalog.policy().is_undeclared(item.tenant.as_ref());
+        // The call starts when it is granted.
+        let tag = CallTag { tenant, started_s: 0, is_undeclared };
+        CheckoutOrigin {
+            request: item.request,
+            content_hash,
+            client: item.client,
+            engine: item.engine,
+            tag,
+        }
+    }
+
     fn waiter_of(&mut self, request: RequestId) -> Option<&mut Waiter> {
         self.queue.by_request(request).or_else(|| self.permit_queue.by_request(request))
     }
@@ -262,13 +282,20 @@ impl Grantor {
     ) {
         let (tickets, abandoned) = self.queue.remove_disconnected(&is_disconnected);
         let (capped_tickets, capped) = self.permit_queue.remove_disconnected(&is_disconnected);
-        let causes: [(Vec<Waiter>, Denial); 2] =
-            [(abandoned, DenialKind::Exhausted.into()), (capped, PolicyRule::CapReached.into())];
-        for (waiters, denial) in causes {
-            // A caller that hangs up while it waits for a unit has gone without one.
-            for waiter in waiters.into_iter().filter(|waiter| !waiter.is_no_wait) {
-                self.deny_removed_waiter(now, waiter, denial.clone());
-            }
+        // A caller that hangs up while it waits for a unit has gone without one.
+        for waiter in abandoned.into_iter().filter(|waiter| !waiter.is_no_wait) {
+            let by_policy = self
+                .definite_denial(&waiter.lines, waiter.scope)
+                .filter(|denial| denial.rule.is_some());
+            self.deny_removed_waiter(
+                now,
+                waiter,
+                by_policy.unwrap_or(DenialKind::Exhausted.into()),
+            );
+        }
+        for waiter in capped.into_iter().filter(|waiter| !waiter.is_no_wait) {
+            let denial = self.last_cap_denial(&waiter);
+            self.deny_removed_waiter(now, waiter, denial);
         }
         for ticket in tickets.into_iter().chain(capped_tickets) {
             // This answer reaches no client, so it is not counted as a denial.
@@ -329,7 +356,7 @@ impl Grantor {
         let receipt = self.open_receipt(now, client, receipt_bytes);
         // This comes before a move, which would keep the units for another lifetime.
         if let Ok(receipt) = &receipt
-            && let Some(denial) = self.eviction_denial(now.steady, receipt)
+            && let Some(denial) = self.eviction_denial(now.steady, engine, receipt)
         {
             self.record_eviction(now, engine, receipt, &denial);
             return self.deny(ticket, denial);
@@ -435,7 +462,7 @@ impl Grantor {
             old_lines.or_else(|| Some(self.checkouts.get(receipt.checkout)?.lines.clone()));
         if let Some(lines) = used_lines {
             self.count_time(&receipt, &lines, renewed_at, now.steady);
-            self.count_work(&receipt, &lines, renewal.usage);
+            self.count_work(now.steady, &receipt, &lines, renewal.usage);
         }
         let uses_newest_key = self.catalog.receipt_keys.uses_newest_key(renewal.bytes);
         Ok(Some(self.extend_checkout(now, &receipt, uses_newest_key, renewal.engine)))
@@ -539,17 +566,6 @@ impl Grantor {
         }
         self.start_move(now, receipt, renewal, ticket)?;
         Ok(None)
-    }
-}
-
-fn origin_of(item: &CheckoutItem, tenant: TenantId, content_hash: u32) -> CheckoutOrigin {
-    CheckoutOrigin {
-        request: item.request,
-        content_hash,
-        client: item.client,
-        engine: item.engine,
-        // The call starts when it is granted.
-        tag: CallTag { tenant, started_s: 0 },
     }
 }
 

@@ -144,7 +144,7 @@ impl Grantor {
         self.counters.granted += 1;
         let id = self.checkouts.next_id(self.receipt_epoch());
         let receipt = self.seal_receipt(id, now.steady, &origin, &lines);
-        self.count_grant(origin.tag.tenant, &lines);
+        self.count_grant(origin.tag.account(), &lines);
         self.activity.record_grant(now.steady, origin.request.into(), id);
         self.record_checkout(now, id, origin, lines.clone(), CheckoutUsage::InUse, waited_ms);
         self.review_missing_permits(now.steady, origin.tag.tenant, &lines);

@@ -498,7 +498,8 @@ impl Grantor {
             }
         };
         // An eviction may have been ordered during the move.
-        let eviction = self.eviction_denial(now.steady, &checkout_move.receipt);
+        let eviction =
+            self.eviction_denial(now.steady, checkout_move.engine, &checkout_move.receipt);
         if let Some(denial) = denial_reason.map(Denial::from).or(eviction) {
             checkout_move.tickets.into_iter().for_each(|ticket| self.deny(ticket, denial.clone()));
             return;
@@ -512,7 +513,7 @@ impl Grantor {
             lines,
         );
         let lifetime = self.catalog.lifetime_from(now.steady);
-        self.count_work(&checkout_move.receipt, lines, &checkout_move.usage);
+        self.count_work(now.steady, &checkout_move.receipt, lines, &checkout_move.usage);
         // A live node bills the time until it hands a checkout over.
         let source = SourceNode::from_receipt(&checkout_move.receipt);
         let is_substitute = matches!(checkout_move.phase, MovePhase::AwaitingSubstitute { .. });

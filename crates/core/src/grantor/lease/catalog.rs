@@ -14,6 +14,7 @@ use crate::grantor::LocalDecisions;
 use crate::grantor::message::CheckoutLifetime;
 use crate::grantor::units::pool_directory::PoolDirectory;
 use crate::id::SetName;
+use crate::id::TenantId;
 use crate::id::{ClusterId, FeatureId, PoolId, SiteName};
 use crate::ledger::{Catalog, PoolSpec};
 use crate::ledger::{ContractPhase, SetRecord, SetState};
@@ -155,6 +156,13 @@ impl CatalogCache {
 
     pub(crate) fn reserved_parts(&self) -> &BTreeMap<PoolId, ReservedPart> {
         &self.catalog.reserved_parts
+    }
+
+    pub(crate) fn max_duration_s(&self, tenant: TenantId) -> Option<u32> {
+        match self.policy().rules(tenant) {
+            Some(rules) => rules.max_duration_s,
+            None => self.catalog.former_max_durations_s.get(&tenant).copied(),
+        }
     }
 
     pub(crate) fn evictions(&self) -> &[EvictionFilter] {

@@ -345,6 +345,7 @@ impl Grantor {
             });
             commands.extend(self.list_calls(epoch));
         }
+        self.observe_stop(now);
         self.lease.is_retired = true;
         self.on_lease_ended(now);
         self.abort_all_moves(DenialKind::Draining);

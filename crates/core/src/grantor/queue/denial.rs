@@ -269,7 +269,11 @@ impl Grantor {
     }
 
     /// The denial that is certain now. `None`: units may still come.
-    fn definite_denial(&self, lines: &[FeatureUnits], scope: PoolScope) -> Option<Denial> {
+    pub(crate) fn definite_denial(
+        &self,
+        lines: &[FeatureUnits],
+        scope: PoolScope,
+    ) -> Option<Denial> {
         lines.iter().find_map(|line| {
             // A pool is the feature's units in one license set.
             let pools = self.pools_for(&line.feature, scope);

@@ -8,26 +8,28 @@
 //! | `local_caps` | when a call needs no permits |
 //! | `reserved_parts` | which reserved and shared units a checkout may take |
 //! | `ledger_clock` | how old a call is |
+//! | `recent_requests` | which requests a new policy is compared with |
 
 pub(super) mod ledger_clock;
 mod local_caps;
 pub(super) mod permit_queue;
 mod permit_waiting;
 pub(super) mod permits;
+pub(super) mod recent_requests;
 pub(super) mod reserved_parts;
 pub(super) mod tenant_units;
 
-use crate::grantor::Grantor;
 use crate::grantor::calls::checkout_table::CheckoutOrigin;
 use crate::grantor::message::{
     CheckoutItem, Denial, DenialKind, FeatureUnits, PolicyReport, ResponseTicket,
 };
+use crate::grantor::{Bearer, EngineSlot, Grantor};
 
 use crate::grantor::queue::wait_queue::{Waiter, WaiterKind};
 use crate::id::{CheckoutId, ClientId, FeatureId, TenantId};
 use crate::limits::REPORTED_TENANT_POOLS_MAX;
 use crate::receipt::{Receipt, ReceiptLine};
-use crate::tenants::{CallTag, PolicyRule};
+use crate::tenants::{CallTag, EvictionFilter, PolicyRule};
 use crate::time::{Moment, Now};
 
 /// How far one node's estimate of the ledger's clock may be ahead of another's.
@@ -44,7 +46,7 @@ impl Grantor {
         ticket: ResponseTicket,
     ) {
         if let Ok(receipt) = self.open_receipt(now, item.client, replaced_receipt) {
-            if let Some(denial) = self.eviction_denial(now.steady, &receipt) {
+            if let Some(denial) = self.eviction_denial(now.steady, item.engine, &receipt) {
                 self.record_eviction(now, item.engine, &receipt, &denial);
                 return self.deny(ticket, denial);
             }
@@ -111,14 +113,20 @@ impl Grantor {
             }
             Some(_) | None => tag.started_s,
         };
-        CallTag { tenant: self.tenant_of(client, tag), started_s }
+        CallTag { tenant: self.tenant_of(client, tag), started_s, ..tag }
     }
 
     /// The denial for a call that must not be renewed. Its units stay in use until it expires,
     /// because the denial may be lost.
-    pub(crate) fn eviction_denial(&self, now: Moment, receipt: &Receipt) -> Option<Denial> {
+    pub(crate) fn eviction_denial(
+        &self,
+        now: Moment,
+        engine: EngineSlot,
+        receipt: &Receipt,
+    ) -> Option<Denial> {
         let Receipt { checkout, client, tag, .. } = *receipt;
-        let rule = self.eviction_rule(now, checkout, client, tag, &receipt.lines)?;
+        let rule =
+            self.eviction_rule(now, checkout, Bearer { client, engine }, tag, &receipt.lines)?;
         Some(Denial { tenant: self.tenant_of(client, tag), ..rule.into() })
     }
 
@@ -126,7 +134,7 @@ impl Grantor {
         &self,
         now: Moment,
         id: CheckoutId,
-        client: ClientId,
+        Bearer { client, engine }: Bearer,
         tag: CallTag,
         lines: &[ReceiptLine],
     ) -> Option<PolicyRule> {
@@ -136,11 +144,17 @@ impl Grantor {
         let tag = CallTag { tenant: self.tenant_of(client, tag), ..tag };
         let specs = lines.iter().filter_map(|line| self.catalog.spec(line.pool));
         let features = specs.map(|spec| &spec.feature);
-        let mut orders = self.catalog.evictions().iter();
-        if orders.any(|order| order.matches(client, tag, features.clone())) {
+        let is_evicted_by = |order: &EvictionFilter| {
+            // `who` shows the process that got the checkout, even if another one renews it.
+            let holder =
+                self.checkouts.get(id).and_then(|checkout| self.engine(checkout.origin.engine));
+            order.matches(client, tag, features.clone())
+                && order.engine.matches(holder.or(self.engine(engine)))
+        };
+        if self.catalog.evictions().iter().any(is_evicted_by) {
             return Some(PolicyRule::Evicted);
         }
-        let max_ms = u64::from(self.catalog.policy().rules(tag.tenant)?.max_duration_s?) * 1_000;
+        let max_ms = u64::from(self.catalog.max_duration_s(tag.tenant)?) * 1_000;
         let age_ms = tag.age_ms(self.ledger_clock.read(now)?)?;
         let is_dated_here = self.checkouts.has_granted(self.receipt_epoch(), id);
         let is_certain = is_dated_here || self.ledger_clock.can_tell_age(tag);
@@ -207,6 +221,7 @@ impl Grantor {
             confirmed_revision: if is_counted { self.catalog.policy().revision() } else { 0 },
             free: free_reserved.chain(free_permits).filter(|(_, free)| *free > 0).collect(),
             borrowed: self.borrowed_units(),
+            undeclared: self.recent_requests.undeclared(),
             in_use: self.tenants_in_use.iter().take(REPORTED_TENANT_POOLS_MAX).collect(),
         }
     }

@@ -196,14 +196,31 @@ impl Grantor {
         }
     }
 
+    /// What a request that has waited for permits would have been told.
+    pub(crate) fn last_cap_denial(&self, waiter: &Waiter) -> Denial {
+        let denial =
+            self.permit_needs(waiter.tenant(), &waiter.lines).iter().find_map(|(pool, _)| {
+                Some(self.cap_denial(
+                    waiter,
+                    *pool,
+                    self.permit_queue.shortage_since(*pool, Moment(0))?,
+                ))
+            });
+        denial.unwrap_or_else(|| PolicyRule::CapReached.into())
+    }
+
     /// The denial at a full cap. Its figures are those of the tenant, and not of the licenses.
     fn cap_denial(&self, waiter: &Waiter, pool: PoolId, shortage: UnitBreakdown) -> Denial {
         let denial = PolicyRule::CapReached.into();
         let Some(cap) = self.catalog.policy().caps().get(&pool) else { return denial };
-        let mut features = waiter.lines.iter().map(|line| &line.feature);
+        let mut capped = waiter.lines.iter().filter(|line| cap.features.matches(&line.feature));
+        let units_in_use = shortage.in_use.saturating_sub(self.free_permits(pool));
+        let wanted = capped.clone().map(|line| line.units).fold(units_in_use, u64::saturating_add);
         Denial {
-            feature: features.find(|feature| cap.features.matches(feature)).cloned(),
-            units_in_use: shortage.in_use.saturating_sub(self.free_permits(pool)),
+            feature: capped.next().map(|line| line.feature.clone()),
+            units_in_use,
+            is_by_failure: shortage.has_silent_holder
+                || (shortage.frozen > 0 && wanted <= cap.units.get()),
             units_frozen: shortage.frozen,
             units_entitled: cap.units.get(),
             ..denial

@@ -15,10 +15,11 @@ use smallvec::SmallVec;
 use crate::entitlement::Date;
 use crate::grantor::Grantor;
 use crate::grantor::lease::granting_right::GrantingRight;
-use crate::grantor::message::FeatureUnits;
+use crate::grantor::message::{Denial, FeatureUnits};
 use crate::grantor::queue::wait_queue::Waiter;
 use crate::id::{FeatureId, PoolId, TenantId};
 use crate::ledger::SetRecord;
+use crate::tenants::PolicyRule;
 use crate::time::Now;
 use crate::units::Units;
 
@@ -140,6 +141,16 @@ impl Grantor {
         let pools = self.catalog.directory.open_pools(feature, engine_build);
         let parts = pools.flat_map(|whole| self.catalog.reserved_parts().range(whole.parts()));
         parts.map(|(id, part)| (*id, part.tenant))
+    }
+
+    /// Whether this denial is about a feature of which other tenants have reserved every unit.
+    pub(crate) fn is_all_reserved(&self, denial: &Denial) -> bool {
+        let parts = denial.feature.iter().flat_map(|feature| self.open_parts(feature, None));
+        let foreign = parts.filter(|(_, owner)| *owner != denial.tenant);
+        let units =
+            foreign.filter_map(|(id, _)| Some(self.catalog.reserved_parts().get(&id)?.units.get()));
+        denial.rule == Some(PolicyRule::ReservedForOthers)
+            && units.sum::<u64>() >= denial.units_entitled
     }
 
     /// The parts that this node still holds of removed reservations. An isolated node can't return

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 
 use super::harness::*;
-use crate::grantor::message::DenialKind;
+use crate::activity::CallOutcome;
+use crate::grantor::message::{CheckoutItem, DenialKind};
 use crate::grantor::{EngineSlot, ReportedFailure};
 use crate::id::{CheckoutId, ClientId, Epoch, ProcessId, RequestId, TenantId};
 use crate::ledger::TenantCommand;
@@ -70,8 +71,8 @@ fn an_isolated_node_does_not_guess_the_age_of_a_call_that_began_elsewhere_meanwh
         (own_epoch, 30, Some(PolicyRule::TooOld)),
     ] {
         let id = CheckoutId::new(epoch, 1);
-        let tag = CallTag { tenant: TenantId::DEFAULT, started_s };
-        let rule = grantor.eviction_rule(a_minute_later, id, ClientId(1), tag, &[]);
+        let tag = CallTag { tenant: TenantId::DEFAULT, started_s, is_undeclared: false };
+        let rule = grantor.eviction_rule(a_minute_later, id, ClientId(1).into(), tag, &[]);
         assert_eq!(rule, expected, "{epoch} {started_s}");
     }
 }
@@ -109,12 +110,51 @@ fn a_caller_at_a_cap_is_no_demand_even_if_its_engine_reports_it() {
 }
 
 #[test]
-fn a_caller_who_finds_only_reserved_units_lacks_a_unit() {
-    let mut scene = Scene::new(json!({"menu": {"reserve": {"cpa": 9}}}));
-    scene.node.checkout(1, &[("cpa", 1)]);
-    scene.run_for_s(14);
-    assert_eq!(scene.counts(), (1, vec![(PolicyRule::ReservedForOthers, 1)]));
-    assert_eq!(scene.missing_units, 1);
+fn only_a_denial_at_a_limit_that_works_is_no_harm() {
+    for (tenants, harmed, rule) in [
+        (json!({"menu": {"reserve": {"cpa": 8}}}), 0, PolicyRule::ReservedForOthers),
+        (json!({"menu": {"reserve": {"cpa": 9}}}), 1, PolicyRule::ReservedForOthers),
+        (json!({"default": {"features": []}}), 1, PolicyRule::FeatureNotAllowed),
+    ] {
+        let mut scene = Scene::new(tenants);
+        scene.node.checkout(1, &[("cpa", 2)]);
+        scene.run_for_s(14);
+        assert_eq!(scene.counts(), (harmed, vec![(rule, 1)]));
+    }
+}
+
+#[test]
+fn an_expired_checkout_is_abandoned_until_its_engine_misses_it() {
+    let mut scene = Scene::new(json!({}));
+    let receipt = scene.node.expect_granted(1, &[("cpa", 1)]);
+    scene.run_for_s(35);
+    assert!(scene.node.grantor.recent_calls()[0].is_abandoned);
+    assert_eq!(scene.counts().0, 0);
+    scene.report(ReportedFailure::Lapsed {
+        receipt,
+        replacement: RequestId([2; 16]),
+        reason: None,
+        age_ms: 5_000,
+    });
+    scene.run_for_s(3);
+    assert!(!scene.node.grantor.recent_calls()[0].is_abandoned);
+    assert_eq!(scene.counts().0, 1);
+}
+
+#[test]
+fn a_flood_of_one_tenant_does_not_push_another_out_of_the_list() {
+    let capped = json!({"clients": ["*"], "cap": {"cpa": 1}});
+    let mut scene = Scene::new(json!({"default": {"cap": {"cpa": 1}}, "menu": capped}));
+    scene
+        .node
+        .submit(CheckoutItem { tenant: "menu".parse().ok(), ..checkout_item(1, &[("cpa", 2)]) });
+    for request in 2..1_100 {
+        scene.node.checkout(request, &[("cpa", 2)]);
+    }
+    scene.run_for_s(5);
+    let menu =
+        scene.node.grantor.recent_calls().into_iter().find(|call| call.tenant != TenantId::DEFAULT);
+    assert_eq!(menu.unwrap().outcome, CallOutcome::WentWithout);
 }
 
 #[test]

@@ -316,7 +316,7 @@ impl Ledger {
     fn of_known_tenants(&self, usage: &TenantUsage) -> TenantUsage {
         let mut known = TenantUsage::default();
         for (tenant, feature, kind, counts) in usage.rows() {
-            if self.tenant_name(tenant).is_some() {
+            if self.tenant_name(tenant.owner()).is_some() {
                 known.add(tenant, feature, kind, counts);
             }
         }

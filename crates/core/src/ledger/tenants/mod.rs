@@ -18,12 +18,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::entitlement::Date;
 use crate::id::{Epoch, NodeId, PoolId, SetName, ShortText, TenantId, TenantName};
-use crate::ledger::Ledger;
 use crate::ledger::event::EventKind;
-use crate::limits::{AUTONOMY_S_MAX, ELAPSED_MS_MAX, EVICTION_ORDERS_MAX, TENANT_NAMES_MAX};
+use crate::ledger::{Ledger, is_default};
+use crate::limits::{
+    AUTONOMY_S_MAX, ELAPSED_MS_MAX, EVICTION_ORDERS_MAX, TENANT_NAMES_MAX, TENANTS_MAX,
+};
 use crate::tenants::{
     ActivePolicy, CallTag, DEFAULT_TENANT, EvictionFilter, EvictionOrder, FeaturePattern, Policy,
-    PolicyError, ReservedPart, Tenant, TenantRules,
+    PolicyError, REVISIONS_LEVEL, ReservedPart, Tenant, TenantRules,
 };
 use crate::units::Units;
 
@@ -31,6 +33,9 @@ use crate::units::Units;
 const REMOVED_TENANT_DAYS: u64 = 15 * 31;
 /// Enough for twenty of the largest policies, each with new names.
 const NUMBERS_SKIPPED: u32 = 1 << 18;
+/// How many earlier policies are kept, and how many tenants they may have together.
+const MAX_EARLIER_POLICIES: usize = 10;
+const MAX_EARLIER_TENANTS: usize = 2 * (TENANTS_MAX + 1);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TenantCommand {
@@ -86,12 +91,17 @@ pub(crate) struct TenantState {
     parts: BTreeMap<PoolId, ReservedPart>,
     /// See [`TenantCommand::RecordBorrowed`].
     borrowed: BTreeMap<NodeId, BTreeMap<PoolId, Units>>,
+    /// The oldest first.
+    #[serde(default, skip_serializing_if = "is_default")]
+    earlier_policies: Vec<Arc<ActivePolicy>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct RemovedTenant {
     name: TenantName,
     removed_on: Option<Date>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    max_duration_s: Option<u32>,
 }
 
 impl TenantState {
@@ -122,12 +132,36 @@ impl TenantState {
         Tenant { name, rules, permit_pools }
     }
 
+    /// Keeps the policy that was just replaced, and the time limits of the tenants that went with it.
+    fn archive(&mut self, replaced: Arc<ActivePolicy>) {
+        for (id, tenant) in &mut self.removed {
+            let last =
+                replaced.rules(*id).map_or(tenant.max_duration_s, |rules| rules.max_duration_s);
+            tenant.max_duration_s = last.filter(|_| !self.policy.is_empty());
+        }
+        let earlier = &mut self.earlier_policies;
+        earlier.push(replaced);
+        while earlier.len() > MAX_EARLIER_POLICIES
+            || earlier.iter().map(|policy| policy.tenants().len()).sum::<usize>()
+                > MAX_EARLIER_TENANTS
+        {
+            earlier.remove(0);
+        }
+    }
+
     /// Makes `policy` the one in force. A tenant that comes back gets its former number.
     fn activate(&mut self, mut policy: Policy, today: Option<Date>) -> Result<(), TenantRefusal> {
         let mut removed = self.removed.clone();
         removed.retain(|_, tenant| !tenant.is_forgotten(today));
         for (id, tenant) in self.policy.tenants() {
-            removed.insert(*id, RemovedTenant { name: tenant.name.clone(), removed_on: today });
+            removed.insert(
+                *id,
+                RemovedTenant {
+                    name: tenant.name.clone(),
+                    removed_on: today,
+                    max_duration_s: None,
+                },
+            );
         }
         let mut known_ids: BTreeMap<TenantName, TenantId> =
             removed.iter().map(|(id, tenant)| (tenant.name.clone(), *id)).collect();
@@ -168,6 +202,20 @@ impl Ledger {
     #[must_use]
     pub fn policy(&self) -> &Arc<ActivePolicy> {
         &self.tenants.policy
+    }
+
+    /// The policies before the one in force, the oldest first.
+    #[must_use]
+    pub fn earlier_policies(&self) -> &[Arc<ActivePolicy>] {
+        &self.tenants.earlier_policies
+    }
+
+    pub(crate) fn former_max_durations_s(&self) -> BTreeMap<TenantId, u32> {
+        self.tenants
+            .removed
+            .iter()
+            .filter_map(|(id, tenant)| Some((*id, tenant.max_duration_s?)))
+            .collect()
     }
 
     /// The name of a tenant, also of one that was removed in the last 15 months.
@@ -211,7 +259,11 @@ impl Ledger {
             return Err(TenantRefusal::PolicyChanged { revision });
         }
         policy.validate().map_err(|error| TenantRefusal::InvalidPolicy(Box::new(error)))?;
+        let replaced = Arc::clone(self.policy());
         self.tenants.activate(policy.clone(), self.today)?;
+        if self.level() >= REVISIONS_LEVEL {
+            self.tenants.archive(replaced);
+        }
         self.resize_permit_pools();
         self.fit_policy_to_sets();
         self.update_autonomies();

@@ -11,13 +11,14 @@
 //! | 9 more end, and the tenant draws 2 | 11 | 8 | 8 | 3 |
 //!
 //! A running call of another tenant may *borrow* reserved units to survive a failure. The part is
-//! then owed as many more, so it gets the next shared units that become free.
+//! then owed as many more, so it gets the next shared units that become free. The same holds for
+//! reserved units that a failed node has frozen.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::entitlement::SetKind;
 use crate::id::{Epoch, FeatureId, NodeId, PoolId, SiteName, TenantId};
-use crate::ledger::{ContractPhase, Ledger};
+use crate::ledger::{CLAIMS_LEVEL, ContractPhase, Ledger};
 use crate::tenants::ReservedPart;
 use crate::units::Units;
 
@@ -96,7 +97,9 @@ impl Ledger {
 
     fn units_owed(&self, part: PoolId) -> i64 {
         let reserved = self.tenants.parts.get(&part).map_or(0, |part| part.units.to_signed());
-        let allocated = self.allocations.pool_sums(part).total().to_signed();
+        let sums = self.allocations.pool_sums(part);
+        let allocated =
+            if self.level() >= CLAIMS_LEVEL { sums.usable() } else { sums.total() }.to_signed();
         let borrowed = self.tenants.borrowed.values().filter_map(|by_part| by_part.get(&part));
         let borrowed: i64 = borrowed.map(|units| units.to_signed()).sum();
         reserved - (allocated - borrowed).max(0)

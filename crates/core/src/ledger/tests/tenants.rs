@@ -87,7 +87,11 @@ fn a_stopping_node_keeps_the_permit_of_a_call_that_it_has_not_seen_arrive() {
         checkout: checkout(1),
         to: NodeId(2),
         lines: vec![AllocationLine { allocation, units: unit_count(1) }],
-        tag: CallTag { tenant: ledger.tenant_id("acme").unwrap(), started_s: 1 },
+        tag: CallTag {
+            tenant: ledger.tenant_id("acme").unwrap(),
+            started_s: 1,
+            is_undeclared: false,
+        },
     };
     apply_next_operation(&mut ledger, 1, &[hand_over]);
     let used = vec![AllocationLine { allocation: idle, units: unit_count(0) }];
@@ -141,7 +145,13 @@ fn eviction_orders_are_bounded_and_end_after_a_day() {
     let mut ledger = ledger_with(json!({}));
     let evict = |client, started_by_s| {
         let client = Some(ClientId(client));
-        let filter = EvictionFilter { client, tenant: None, features: None, started_by_s };
+        let filter = EvictionFilter {
+            engine: Default::default(),
+            client,
+            tenant: None,
+            features: None,
+            started_by_s,
+        };
         Command::Tenants(TenantCommand::Evict { filter, calls: ShortText::default() })
     };
     assert_eq!(refusal(&mut ledger, &evict(0, 3_600)), TenantRefusal::EvictionInFuture);

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use serde::{Deserialize, Serialize, Serializer};
 
 use crate::id::{AllocationId, NodeId, PoolId};
+use crate::ledger::Claim;
 use crate::ledger::{Allocation, AllocationState, FrozenLease};
 use crate::units::Units;
 
@@ -58,6 +59,8 @@ pub(crate) struct AllocationTable {
 pub(crate) struct AllocatedSums {
     live: u128,
     frozen: u128,
+    /// The part of `frozen` that a stopping node has listed as running calls.
+    listed: u128,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -81,6 +84,11 @@ impl AllocatedSums {
 
     pub(crate) fn total(self) -> Units {
         clamp_to_units(self.live + self.frozen)
+    }
+
+    /// The units that are live, or certainly in a running call.
+    pub(crate) fn usable(self) -> Units {
+        clamp_to_units(self.live + self.listed)
     }
 
     fn sum_mut(&mut self, state: AllocationState) -> &mut u128 {
@@ -213,7 +221,8 @@ impl AllocationTable {
 
     /// The live and the frozen units of a node, over all pools.
     pub(crate) fn units_of(&self, node: NodeId) -> (u64, u64) {
-        let AllocatedSums { live, frozen } = self.node_sums.get(&node).copied().unwrap_or_default();
+        let AllocatedSums { live, frozen, .. } =
+            self.node_sums.get(&node).copied().unwrap_or_default();
         (live.try_into().unwrap_or(u64::MAX), frozen.try_into().unwrap_or(u64::MAX))
     }
 
@@ -289,7 +298,14 @@ impl AllocationTable {
 
     fn change_sums(&mut self, allocation: &Allocation, change: impl Fn(&mut u128)) {
         let Allocation { node, pool, state, .. } = *allocation;
-        change(self.pool_sums.entry(pool).or_default().sum_mut(state));
+        let sums = self.pool_sums.entry(pool).or_default();
+        change(sums.sum_mut(state));
+        if pool.is_part()
+            && state != AllocationState::Live
+            && allocation.claim() == (Claim::Listed { by: allocation.epoch })
+        {
+            change(&mut sums.listed);
+        }
         if pool.is_part() {
             change(self.pool_sums.entry(pool.whole()).or_default().sum_mut(state));
         }

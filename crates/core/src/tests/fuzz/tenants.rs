@@ -15,8 +15,9 @@ pub(super) fn name() -> impl Strategy<Value = TenantName> {
 
 /// Half are the default, which every format level accepts.
 pub(super) fn tag() -> impl Strategy<Value = CallTag> {
-    let tag = (0..6_u32, prop_oneof![0..3_u32, any::<u32>()])
-        .prop_map(|(tenant, started_s)| CallTag { tenant: TenantId(tenant), started_s });
+    let tag = (0..6_u32, prop_oneof![0..3_u32, any::<u32>()]).prop_map(|(tenant, started_s)| {
+        CallTag { tenant: TenantId(tenant), started_s, is_undeclared: false }
+    });
     option::of(tag).prop_map(Option::unwrap_or_default).boxed()
 }
 
@@ -50,6 +51,7 @@ pub(super) fn policy() -> impl Strategy<Value = Policy> {
 
 pub(super) fn command() -> impl Strategy<Value = TenantCommand> {
     let filter = (tag(), option::of(pattern())).prop_map(|(tag, features)| EvictionFilter {
+        engine: Default::default(),
         client: None,
         tenant: Some(tag.tenant),
         features,

@@ -459,6 +459,7 @@ mod tests {
         let locations = BTreeMap::from([(None, used), (Some("east".parse().unwrap()), used)]);
         let mut tenants = TenantRecord { known_s: 60, ..TenantRecord::default() };
         *tenants.used_mut(TenantId(7), &"cpa".parse().unwrap()) = [60, 2].into();
+        *tenants.demand_mut(TenantId(7), &"cpa".parse().unwrap()) = [3, 36].into();
         UseRecord {
             tenants,
             coverage_s: locations.keys().map(|location| (location.clone(), 60)).collect(),

@@ -8,7 +8,7 @@
 //! | the engine reports that it gave up | went without |
 //! | one denial that concerns only its node, while other nodes serve | unknown: the engine may have asked again under another id |
 //! | a renewal is refused, or the engine reports a lapse | lost its license |
-//! | a checkout expires | lost its license, but not for certain: the call may have ended |
+//! | a checkout expires | abandoned, unless its engine misses the license later |
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -67,6 +67,9 @@ pub(super) struct UndecidedCaller {
     is_likely: bool,
     /// How the last full entry was known.
     evidence: Evidence,
+    /// For the next leader: until when the caller waits in a queue, or 0. `None`: it may have been counted before.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    waiting_until_ms: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -86,17 +89,28 @@ impl UndecidedCaller {
 
 impl CallerTracker {
     pub(super) fn resume(undecided: Vec<UndecidedCaller>, from_ms: u64) -> Self {
-        // Only the earlier leader knew whether these callers wait in a queue, or replace a license.
-        let undecided = undecided.into_iter().map(|caller| {
-            let is_likely = caller.is_likely || caller.is_conclusive;
-            (caller.call.key, UndecidedCaller { is_conclusive: false, is_likely, ..caller })
-        });
-        let undecided = undecided.collect();
-        Self { undecided, memory_from_ms: from_ms, ..Self::default() }
+        // Two leaders differ a little in the times that they give to a node's entries.
+        let memory_from_ms = from_ms.saturating_sub(GRANT_TIME_PRECISION_MS);
+        let mut tracker = Self { memory_from_ms, ..Self::default() };
+        for mut caller in undecided {
+            match caller.waiting_until_ms {
+                Some(until_ms) => tracker.on_waiting(caller.call.key, until_ms),
+                None => caller.is_likely |= std::mem::take(&mut caller.is_conclusive),
+            }
+            tracker.undecided.insert(caller.call.key, caller);
+        }
+        tracker
     }
 
-    pub(super) fn undecided(&self) -> impl ExactSizeIterator<Item = &UndecidedCaller> {
-        self.undecided.values()
+    /// The undecided callers, for the next leader.
+    pub(super) fn undecided(&self) -> impl ExactSizeIterator<Item = UndecidedCaller> {
+        self.undecided.iter().map(|(key, caller)| {
+            let is_new =
+                !self.remembered.contains_key(&Remembered::Call(CallFailure::Denied, *key));
+            let waiting_until_ms =
+                is_new.then(|| self.waiting_until_ms.get(key).copied().unwrap_or(0));
+            UndecidedCaller { waiting_until_ms, ..caller.clone() }
+        })
     }
 
     pub(super) fn on_granted(&mut self, at_ms: u64, requests: Vec<CallKey>) {
@@ -198,6 +212,7 @@ impl CallerTracker {
                 // Without service, no node can have granted the caller under another id.
                 is_likely: is_remembered && may_keep_id && !has_service,
                 evidence,
+                waiting_until_ms: None,
             };
             self.undecided.insert(caller.call.key, caller);
         }
@@ -209,6 +224,10 @@ impl CallerTracker {
         let is_counted = self.remembered.contains_key(&Remembered::Call(call.failure, call.key));
         if is_counted || (is_expiry && has_left) {
             return;
+        }
+        if is_expiry && call.rule.is_none() {
+            let call = CallRecord { is_abandoned: true, ..call };
+            return self.verdicts.push(Verdict { call, is_counted: true, is_certain: true });
         }
         let age_ms = if let Evidence::Reported { age_ms } = evidence { age_ms } else { 0 };
         let is_remembered = at_ms.saturating_sub(age_ms) >= self.memory_from_ms;

@@ -3,9 +3,11 @@
 //! until it expires, and must not count as in use. The same holds for a renewal that moves a call, with
 //! the id of its checkout as the key.
 
-use foldhash::HashMap;
+use std::collections::VecDeque;
 
-use crate::activity::CallKey;
+use foldhash::{HashMap, HashSet};
+
+use crate::activity::{CallKey, SURPLUS_GRANT_MS};
 use crate::id::{CheckoutId, NodeId};
 
 /// Grants are logged in batches, and the clocks of nodes are aligned only within a round trip.
@@ -18,6 +20,8 @@ const MAX_GRANTS_PER_GENERATION: usize = 50_000;
 pub(super) struct DoubleGrantDetector {
     current: GrantGeneration,
     previous: GrantGeneration,
+    /// Double grants of which the engine may be about to return one.
+    races: VecDeque<[LoggedGrant; 2]>,
 }
 
 #[derive(Debug, Default)]
@@ -26,6 +30,8 @@ struct GrantGeneration {
     grants: HashMap<CallKey, LoggedGrant>,
     /// Each checkout of a double grant, and the other one.
     twins: HashMap<CheckoutId, LoggedGrant>,
+    /// Requests that began to wait at a node before any other had granted them.
+    waiting: HashSet<(CallKey, NodeId)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,6 +61,31 @@ impl DoubleGrantDetector {
         }
         self.current.twins.extend([(grant.checkout, other), (other.checkout, grant)]);
         Some(if other.at_ms <= grant.at_ms { [other, grant] } else { [grant, other] })
+    }
+
+    pub(super) fn add_race(&mut self, both: [LoggedGrant; 2]) {
+        self.races.push_back(both);
+    }
+
+    pub(super) fn end_race(&mut self, returned: CheckoutId) {
+        self.races.retain(|both| both.iter().all(|grant| grant.checkout != returned));
+    }
+
+    /// A double grant of which the engine has returned neither in time.
+    pub(super) fn take_overdue_race(&mut self, now_ms: u64) -> Option<[LoggedGrant; 2]> {
+        self.races.pop_front_if(|[_, later]| later.at_ms + SURPLUS_GRANT_MS < now_ms)
+    }
+
+    pub(super) fn add_waiting(&mut self, request: CallKey, node: NodeId) {
+        if self.current.waiting.len() < MAX_GRANTS_PER_GENERATION {
+            self.current.waiting.insert((request, node));
+        }
+    }
+
+    pub(super) fn has_waited(&self, request: CallKey, node: NodeId) -> bool {
+        [&self.current, &self.previous]
+            .iter()
+            .any(|generation| generation.waiting.contains(&(request, node)))
     }
 
     /// The grant of a request that the engine has still sent, or given up, at `at_ms`.

@@ -13,7 +13,7 @@ use crate::activity::{
     StaleCopy,
 };
 use crate::grantor::message::GrantorReport;
-use crate::id::{CheckoutId, NodeId, PoolId, SiteName};
+use crate::id::{CheckoutId, Epoch, NodeId, PoolId, SiteName};
 
 /// The recorder waits this long for a node that does not answer, and then continues without it.
 const MAX_SILENCE_MS: u64 = 5_000;
@@ -55,6 +55,8 @@ pub(super) struct NodeFeed {
     stale_copies_in_flight: usize,
     /// Until then, `in_use` may include calls that other nodes count.
     tainted_until_ms: u64,
+    /// The last lease of the newest known process, if that has stopped as planned.
+    pub(super) stopped: Option<Epoch>,
 }
 
 #[derive(Debug)]
@@ -68,7 +70,12 @@ pub(super) enum FeedEntry {
 }
 
 impl NodeFeed {
-    pub(super) fn new(site: SiteName, recorded: Option<ActivityCursor>, now_ms: u64) -> Self {
+    pub(super) fn new(
+        site: SiteName,
+        recorded: Option<ActivityCursor>,
+        stopped: Option<Epoch>,
+        now_ms: u64,
+    ) -> Self {
         Self {
             site,
             recorded,
@@ -83,7 +90,8 @@ impl NodeFeed {
             lacks_callers: false,
             has_more: false,
             was_heard: recorded.is_some(),
-            is_open: false,
+            is_open: stopped.is_some(),
+            stopped,
             in_use: BTreeMap::new(),
             standing: NodeStanding::default(),
             is_summed: false,
@@ -137,7 +145,11 @@ impl NodeFeed {
             };
             self.overflow_ms =
                 to_time_of_day(page.process_started_ms)..to_time_of_day(served_until_ms);
-            if self.complete_until_ms > 0 {
+            let was_stopped = self.stopped.take().is_some();
+            let is_whole =
+                first == 0 || self.recorded.is_some_and(|cursor| cursor.process == process);
+            let has_gap = if was_stopped { !is_whole } else { self.complete_until_ms > 0 };
+            if has_gap {
                 self.buffer.push_back((self.complete_until_ms, FeedEntry::End));
             }
             self.buffer.push_back((to_time_of_day(snapshot.at_ms), FeedEntry::Begin(snapshot)));
@@ -147,6 +159,9 @@ impl NodeFeed {
         let mut next = first;
         for (at_ms, activity) in page.entries {
             next = next.saturating_add(1);
+            if let Activity::Stopped { epoch, .. } = activity {
+                self.stopped = Some(epoch);
+            }
             let recorded = (next > known_below).then_some(ActivityCursor { process, next });
             self.buffer
                 .push_back((to_time_of_day(at_ms), FeedEntry::Logged { activity, recorded }));
@@ -175,6 +190,22 @@ impl NodeFeed {
         self.complete_until_ms = now_ms;
         self.answered_at_ms = now_ms;
         self.lacks_callers = true;
+    }
+
+    /// Takes the silence of a stopped node for an empty page up to `until_ms`, unless the node has a new lease.
+    /// Returns whether it did.
+    pub(super) fn stay_stopped(&mut self, live_epoch: Option<Epoch>, until_ms: u64) -> bool {
+        let is_stopped = self.stopped.is_some() && live_epoch <= self.stopped;
+        if is_stopped {
+            self.complete_until_ms = until_ms;
+            self.answered_at_ms = until_ms;
+        }
+        is_stopped
+    }
+
+    /// Whether a process that has left no log served at this time.
+    pub(super) fn served_earlier_at(&self, at_ms: u64) -> bool {
+        self.served_earlier_ms.iter().any(|span_ms| span_ms.contains(&at_ms))
     }
 
     /// The time up to which the recorder may advance. `None`: it does not wait for this node.
@@ -226,14 +257,12 @@ impl NodeFeed {
 
     /// Whether the node may have served at this time, although its log has lost the entries.
     pub(super) fn has_unlogged_service_at(&self, at_ms: u64) -> bool {
-        !self.is_open
-            && (self.overflow_ms.contains(&at_ms)
-                || self.served_earlier_ms.iter().any(|span_ms| span_ms.contains(&at_ms)))
+        !self.is_open && (self.overflow_ms.contains(&at_ms) || self.served_earlier_at(at_ms))
     }
 
     /// Whether a node that has a lease and does not answer may be granting licenses.
     pub(super) fn may_serve_in_silence(&self) -> bool {
-        self.standing.is_serving || !self.is_open
+        self.standing.is_serving || !self.is_open || self.stopped.is_some()
     }
 
     /// Other nodes may have taken over the calls from before a lapse of the node's lease. These calls
@@ -259,7 +288,7 @@ impl NodeFeed {
         self.stale_copies.push_back((checkout, continued_at, at_ms));
     }
 
-    fn taint_until(&mut self, until_ms: u64) {
+    pub(super) fn taint_until(&mut self, until_ms: u64) {
         self.tainted_until_ms = self.tainted_until_ms.max(until_ms);
     }
 

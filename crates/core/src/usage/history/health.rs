@@ -13,9 +13,12 @@ use crate::activity::{CallFailure, CallRecord, RETRY_WINDOW_MS};
 use crate::grantor::message::DenialKind;
 use crate::id::{FeatureId, ShortText};
 use crate::ledger::is_default;
+use crate::tenants::PolicyRule;
 
 /// The length of the window. It moves in whole minutes, so it is up to a minute longer.
 pub const HEALTH_WINDOW_S: u64 = 600;
+/// Harm is *current* if a call has suffered it within this time.
+const CURRENT_HARM_S: u64 = 60;
 /// Above this number, a minute's further groups have no client and no feature.
 const MAX_GROUPS_PER_MINUTE: usize = 32;
 
@@ -29,7 +32,7 @@ pub struct CallerHealth {
     denied_uncertain_until_s: u64,
     lost_uncertain_until_s: u64,
     minutes: VecDeque<MinuteOfCallers>,
-    /// Counts since the history began, without clients and features.
+    /// Counts since the history began, without clients, features and rules.
     pub totals: Vec<HarmedCalls>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub policy_denials: PolicyDenials,
@@ -39,6 +42,8 @@ pub struct CallerHealth {
 struct MinuteOfCallers {
     number: u64,
     granted: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    abandoned: u64,
     groups: Vec<HarmedCalls>,
 }
 
@@ -54,18 +59,31 @@ pub struct HarmedCalls {
     pub count: u64,
     /// When the last one was counted.
     pub last_s: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rule: Option<PolicyRule>,
 }
 
 impl CallerHealth {
-    /// The harmed calls of the window: lost licenses first, then the largest groups.
+    /// The harmed calls of the window: current harm first, and then the largest groups.
     #[must_use]
     pub fn harmed_calls(&self) -> Vec<HarmedCalls> {
         let mut groups = Vec::new();
         for group in self.minutes.iter().flat_map(|minute| &minute.groups) {
             add_group(&mut groups, group.clone(), usize::MAX);
         }
-        groups.sort_by_key(|group| (group.failure, Reverse(group.count)));
+        groups.sort_by_key(|group| (!self.is_current(group), Reverse(group.count), group.failure));
         groups
+    }
+
+    #[must_use]
+    pub fn is_current(&self, group: &HarmedCalls) -> bool {
+        self.as_of_s.saturating_sub(group.last_s) <= CURRENT_HARM_S
+    }
+
+    /// The checkouts that expired at a healthy node in the window.
+    #[must_use]
+    pub fn abandoned(&self) -> u64 {
+        self.minutes.iter().map(|minute| minute.abandoned).fold(0, u64::saturating_add)
     }
 
     /// The checkouts that were granted in the window.
@@ -155,7 +173,10 @@ impl CallerHealth {
         if let Some(rule) = call.rule.filter(|_| is_new) {
             self.policy_denials.count(self.as_of_s, call.tenant, rule);
         }
-        if call.is_intended() {
+        if let Some(minute) = self.minutes.back_mut() {
+            minute.abandoned += u64::from(call.is_abandoned);
+        }
+        if call.is_harmless() {
             return false;
         }
         if !is_certain {
@@ -175,8 +196,13 @@ impl CallerHealth {
             client: call.client.clone(),
             count: 1,
             last_s: self.as_of_s,
+            rule: call.rule,
         };
-        add_group(&mut self.totals, group.clone().anonymous(), usize::MAX);
+        add_group(
+            &mut self.totals,
+            HarmedCalls { rule: None, ..group.clone().anonymous() },
+            usize::MAX,
+        );
         if let Some(minute) = self.minutes.back_mut() {
             add_group(&mut minute.groups, group, MAX_GROUPS_PER_MINUTE);
         }
@@ -199,8 +225,8 @@ impl HarmedCalls {
     }
 
     fn has_same_cause(&self, other: &Self) -> bool {
-        (self.failure, self.reason, &self.feature, &self.client)
-            == (other.failure, other.reason, &other.feature, &other.client)
+        (self.failure, self.reason, self.rule, &self.feature, &self.client)
+            == (other.failure, other.reason, other.rule, &other.feature, &other.client)
     }
 }
 

@@ -18,6 +18,7 @@ mod recorder;
 mod roster;
 mod shortage;
 mod state;
+mod stops;
 mod sums;
 mod tenant_columns;
 mod tenants;
@@ -33,7 +34,7 @@ use serde::{Deserialize, Serialize};
 pub use shortage::Shortage;
 pub use state::{MIN_OUTAGE_S, RecorderState, UNKNOWN_FEATURE};
 pub use tenant_columns::TenantColumns;
-pub use tenants::{TenantRecord, TenantUse};
+pub use tenants::{TenantDemand, TenantRecord, TenantUse};
 
 use crate::activity::CallFailure;
 use crate::id::{FeatureId, NodeId, ProcessId, SiteName};

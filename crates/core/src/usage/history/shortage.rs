@@ -15,7 +15,6 @@ use serde::{Deserialize, Serialize};
 use crate::activity::{CallFailure, CallRecord};
 use crate::grantor::message::DenialKind;
 use crate::id::FeatureId;
-use crate::tenants::PolicyRule;
 
 /// Older calls lose half of their weight in the average after this time, so it follows the day.
 const HALF_LIFE_S: u64 = 1_800;
@@ -134,10 +133,6 @@ fn unused_units_if_too_few(call: &CallRecord, units: u64, supply: FeatureSupply)
     if call.failure != CallFailure::Denied || !is_about_units || supply.bought == 0 {
         return None;
     }
-    // Idle units that are reserved for other tenants are as good as used.
-    if call.rule == Some(PolicyRule::ReservedForOthers) {
-        return Some(0);
-    }
     // A denial has no numbers if the caller hung up in the queue, or if the queue was full.
     let by_denial =
         (call.units_in_use > 0).then(|| call.units_entitled.saturating_sub(call.units_in_use));
@@ -248,6 +243,8 @@ mod tests {
             outcome: CallOutcome::WentWithout,
             tenant: crate::id::TenantId::NONE,
             rule: None,
+            is_below_limit: false,
+            is_abandoned: false,
         }
     }
 }

@@ -6,10 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::callers::UndecidedCaller;
+use super::stops::PlannedStops;
 use super::{CallerHealth, ClusterRoster};
 use crate::activity::{ActivityCursor, CallFailure, CallRecord};
-use crate::id::{FeatureId, NodeId, SiteName};
-use crate::ledger::ServiceOutage;
+use crate::id::{Epoch, FeatureId, NodeId, SiteName};
+use crate::ledger::{ServiceOutage, is_default};
 
 /// A shorter time without service is not recorded, because the last seconds of a process that is
 /// killed are not known.
@@ -36,14 +37,23 @@ pub struct RecorderState {
     has_served: bool,
     /// Outages that may not be in the ledger yet.
     pub(super) ended_outages: Vec<ServiceOutage>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) stops: PlannedStops,
 }
 
 impl RecorderState {
+    /// Whether the planned stop that has ended this lease is recorded.
+    #[must_use]
+    pub fn has_stop(&self, node: NodeId, epoch: Epoch) -> bool {
+        self.stops.nodes.get(&node) == Some(&epoch)
+    }
+
     /// Continues at another time, without recording what lies between.
     pub(super) fn restart_at(&mut self, second: u64) {
         self.since_s = if self.since_s == 0 { second } else { self.since_s.min(second) };
         self.health.restart_at(second);
         self.undecided.clear();
+        self.stops = PlannedStops::default();
         self.unseen_calls_until_s.clear();
     }
 

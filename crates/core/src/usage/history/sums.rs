@@ -37,6 +37,10 @@ impl UseSums {
         }
     }
 
+    pub(super) fn knows_pools(&self) -> bool {
+        !self.features.is_empty()
+    }
+
     pub(super) fn learn_pools(&mut self, roster: &ClusterRoster) {
         for (pool, feature) in &roster.features {
             if let Entry::Vacant(unknown) = self.features.entry(*pool) {

@@ -1,19 +1,26 @@
 //! The tenants' parts of a [`HistoryBlock`](super::HistoryBlock). The part `~` has the known seconds.
-//! `~7/cpa` has the two numbers of [`TenantUse`] for tenant 7 and the feature `cpa`.
+//! `~7/cpa` has the two numbers of [`TenantUse`] for tenant 7 and the feature `cpa`, and `~7/cpa+`
+//! those of [`TenantDemand`].
 
 use std::collections::BTreeMap;
 
 use super::block::{pack_cluster, set_slot, unpack_cluster, value_at, zero_columns};
 use super::column::Column;
 use super::tenants::MAX_TENANT_SERIES;
-use super::{MalformedHistory, TenantRecord, TenantUse};
+use super::{MalformedHistory, TenantDemand, TenantRecord, TenantUse};
 use crate::id::{FeatureId, TenantId};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TenantColumns {
     known_s: Option<[Column; 1]>,
-    used: BTreeMap<(TenantId, FeatureId), [Column; 2]>,
+    used: Series,
+    demand: Series,
 }
+
+type Series = BTreeMap<(TenantId, FeatureId), [Column; 2]>;
+
+/// No feature's name has this character, so release 0.3.0 skips such a part.
+const DEMAND_SUFFIX: &str = "+";
 
 impl TenantColumns {
     /// It sorts after the names of all other parts, so a scan for those can stop here.
@@ -28,7 +35,8 @@ impl TenantColumns {
     /// The names of the parts that a query for these features of a tenant needs.
     pub fn part_names(tenant: TenantId, features: &[FeatureId]) -> impl Iterator<Item = String> {
         let names = features.iter().map(move |feature| Self::prefix_of(tenant) + feature.as_str());
-        std::iter::once(Self::PREFIX.to_owned()).chain(names)
+        std::iter::once(Self::PREFIX.to_owned())
+            .chain(names.flat_map(|name| [name.clone(), name + DEMAND_SUFFIX]))
     }
 
     #[must_use]
@@ -40,9 +48,14 @@ impl TenantColumns {
     pub fn series(
         &self,
     ) -> impl Iterator<Item = (TenantId, &FeatureId, impl Fn(usize) -> TenantUse)> {
-        self.used.iter().map(|((tenant, feature), [peak, others])| {
-            (*tenant, feature, move |slot| [value_at(peak, slot), value_at(others, slot)].into())
-        })
+        read_series(&self.used)
+    }
+
+    /// Like [`Self::series`].
+    pub fn demand(
+        &self,
+    ) -> impl Iterator<Item = (TenantId, &FeatureId, impl Fn(usize) -> TenantDemand)> {
+        read_series(&self.demand)
     }
 
     /// Decodes the part whose name is the prefix followed by `name`. An unknown name is skipped.
@@ -52,12 +65,16 @@ impl TenantColumns {
         part: &[u8],
         slots: usize,
     ) -> Result<(), MalformedHistory> {
+        let (series, name) = match name.strip_suffix(DEMAND_SUFFIX) {
+            Some(name) => (&mut self.demand, name),
+            None => (&mut self.used, name),
+        };
         if name.is_empty() {
             self.known_s = Some(unpack_cluster(part, slots)?);
         } else if let Some((tenant, feature)) = name.split_once('/')
             && let (Ok(tenant), Ok(feature)) = (tenant.parse(), feature.parse())
         {
-            self.used.insert((TenantId(tenant), feature), unpack_cluster(part, slots)?);
+            series.insert((TenantId(tenant), feature), unpack_cluster(part, slots)?);
         }
         Ok(())
     }
@@ -65,9 +82,7 @@ impl TenantColumns {
     pub(super) fn pack(&self) -> impl Iterator<Item = (String, Vec<u8>)> {
         let known_s =
             self.known_s.iter().map(|columns| (Self::PREFIX.to_owned(), pack_cluster(columns)));
-        known_s.chain(self.used.iter().map(|((tenant, feature), columns)| {
-            (Self::prefix_of(*tenant) + feature.as_str(), pack_cluster(columns))
-        }))
+        known_s.chain(pack_series(&self.used, "")).chain(pack_series(&self.demand, DEMAND_SUFFIX))
     }
 
     pub(super) fn get(&self, slot: usize) -> TenantRecord {
@@ -77,26 +92,58 @@ impl TenantColumns {
                 *record.used_mut(tenant, feature) = use_at(slot);
             }
         }
+        for (tenant, feature, demand_at) in self.demand() {
+            if demand_at(slot) != TenantDemand::default() {
+                *record.demand_mut(tenant, feature) = demand_at(slot);
+            }
+        }
         record
     }
 
     pub(super) fn set(&mut self, slot: usize, slots: usize, record: &TenantRecord) {
-        let columns = self.known_s.iter_mut().flatten().chain(self.used.values_mut().flatten());
-        columns.for_each(|column| column[slot] = 0);
-        let rows = record.used.iter().flat_map(|(feature, tenants)| {
-            tenants.iter().map(move |(tenant, used)| ((*tenant, feature.clone()), *used))
-        });
-        let new_count = rows.clone().filter(|(key, _)| !self.used.contains_key(key)).count();
-        if record.known_s == 0 || self.used.len() + new_count > MAX_TENANT_SERIES {
-            return;
-        }
-        set_slot(self.known_s.get_or_insert_with(|| zero_columns(slots)), slot, [record.known_s]);
-        for (key, used) in rows {
+        self.known_s.iter_mut().flatten().for_each(|column| column[slot] = 0);
+        set_series(&mut self.demand, slot, slots, &record.demand);
+        if set_series(&mut self.used, slot, slots, &record.used) && record.known_s > 0 {
             set_slot(
-                self.used.entry(key).or_insert_with(|| zero_columns(slots)),
+                self.known_s.get_or_insert_with(|| zero_columns(slots)),
                 slot,
-                used.into(),
+                [record.known_s],
             );
         }
     }
+}
+
+fn read_series<T: From<[u64; 2]>>(
+    series: &Series,
+) -> impl Iterator<Item = (TenantId, &FeatureId, impl Fn(usize) -> T)> {
+    series.iter().map(|((tenant, feature), [first, second])| {
+        (*tenant, feature, move |slot| [value_at(first, slot), value_at(second, slot)].into())
+    })
+}
+
+fn pack_series(series: &Series, suffix: &'static str) -> impl Iterator<Item = (String, Vec<u8>)> {
+    series.iter().map(move |((tenant, feature), columns)| {
+        (TenantColumns::prefix_of(*tenant) + feature.as_str() + suffix, pack_cluster(columns))
+    })
+}
+
+/// Returns `false`, and leaves the slot empty, if there would be too many series.
+fn set_series<T: Copy + Into<[u64; 2]>>(
+    series: &mut Series,
+    slot: usize,
+    slots: usize,
+    values: &BTreeMap<FeatureId, BTreeMap<TenantId, T>>,
+) -> bool {
+    series.values_mut().flatten().for_each(|column| column[slot] = 0);
+    let rows = values.iter().flat_map(|(feature, tenants)| {
+        tenants.iter().map(move |(tenant, value)| ((*tenant, feature.clone()), *value))
+    });
+    let new_count = rows.clone().filter(|(key, _)| !series.contains_key(key)).count();
+    if series.len() + new_count > MAX_TENANT_SERIES {
+        return false;
+    }
+    for (key, value) in rows {
+        set_slot(series.entry(key).or_insert_with(|| zero_columns(slots)), slot, value.into());
+    }
+    true
 }

@@ -1,7 +1,7 @@
 //! The tenants' share of the usage time series: units in use by tenant and feature, without sites.
 //!
 //! The recorder samples the nodes' heartbeats at each poll. These are not from the same moment, so a
-//! sample can have a moving call twice. That is why a tenant's *peak* is its highest one-minute
+//! sample can have a moving call twice. That is why operators see a tenant's highest one-minute
 //! average. Heartbeats say nothing about the past, so the time without a leader is a gap.
 
 use std::collections::BTreeMap;
@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::ClusterRoster;
 use crate::grantor::message::GrantorReport;
 use crate::id::{FeatureId, NodeId, TenantId};
+use crate::ledger::is_default;
 
 /// Pairs of a tenant and a feature in one record or block: three for each possible cap. A day's
 /// block then takes 50 MB while it is decoded. A time that would need more becomes a gap.
@@ -22,6 +23,18 @@ pub struct TenantRecord {
     /// For how many seconds the use of all tenants is known. 0 without a policy.
     pub known_s: u64,
     pub used: BTreeMap<FeatureId, BTreeMap<TenantId, TenantUse>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub demand: BTreeMap<FeatureId, BTreeMap<TenantId, TenantDemand>>,
+}
+
+/// What the averages of [`TenantUse`] hide.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "[u64; 2]", into = "[u64; 2]")]
+pub struct TenantDemand {
+    /// The most units of one sample.
+    pub peak: u64,
+    /// Callers who got no license, whether or not that was intended.
+    pub denied: u64,
 }
 
 /// One tenant's use of one feature. It is serialized without names, because there are many.
@@ -36,12 +49,15 @@ pub struct TenantUse {
 
 impl TenantRecord {
     /// One second at the use that these heartbeats report. It is empty without a policy, or if a
-    /// node with a lease is missing.
+    /// node is missing that has a lease and may have calls.
     pub(super) fn sample(
         roster: &ClusterRoster,
         reports: &BTreeMap<NodeId, &GrantorReport>,
+        is_idle: impl Fn(&NodeId) -> bool,
     ) -> Self {
-        let is_missing = |node: &NodeId| roster.is_leased(*node) && !reports.contains_key(node);
+        let is_missing = |node: &NodeId| {
+            roster.is_leased(*node) && !reports.contains_key(node) && !is_idle(node)
+        };
         if !roster.has_policy || roster.members.keys().any(is_missing) {
             return Self::default();
         }
@@ -50,6 +66,7 @@ impl TenantRecord {
             if let Some(feature) = roster.features.get(&pool.whole()) {
                 let used = second.used_mut(*tenant, feature);
                 used.unit_s = used.unit_s.saturating_add(*units);
+                second.demand_mut(*tenant, feature).peak = used.unit_s;
             }
         }
         second
@@ -73,14 +90,43 @@ impl TenantRecord {
             let sums = self.used.entry(feature.clone()).or_default();
             tenants.iter().for_each(|(tenant, used)| sums.entry(*tenant).or_default().add(*used));
         }
+        for (feature, tenants) in &other.demand {
+            let sums = self.demand.entry(feature.clone()).or_default();
+            tenants
+                .iter()
+                .for_each(|(tenant, demand)| sums.entry(*tenant).or_default().add(*demand));
+        }
     }
 
     pub fn used_mut(&mut self, tenant: TenantId, feature: &FeatureId) -> &mut TenantUse {
         self.used.entry(feature.clone()).or_default().entry(tenant).or_default()
     }
 
+    pub fn demand_mut(&mut self, tenant: TenantId, feature: &FeatureId) -> &mut TenantDemand {
+        self.demand.entry(feature.clone()).or_default().entry(tenant).or_default()
+    }
+
     fn series_count(&self) -> usize {
         self.used.values().map(BTreeMap::len).sum()
+    }
+}
+
+impl TenantDemand {
+    fn add(&mut self, other: Self) {
+        self.peak = self.peak.max(other.peak);
+        self.denied = self.denied.saturating_add(other.denied);
+    }
+}
+
+impl From<TenantDemand> for [u64; 2] {
+    fn from(demand: TenantDemand) -> Self {
+        [demand.peak, demand.denied]
+    }
+}
+
+impl From<[u64; 2]> for TenantDemand {
+    fn from([peak, denied]: [u64; 2]) -> Self {
+        Self { peak, denied }
     }
 }
 
@@ -128,7 +174,10 @@ mod tests {
             for (report, units) in reports.iter_mut().zip(units_by_node) {
                 report.policy.in_use.push((TenantId(2), PoolId(1), *units));
             }
-            let second = TenantRecord::sample(&roster, &(1..).map(NodeId).zip(&reports).collect());
+            let second =
+                TenantRecord::sample(&roster, &(1..).map(NodeId).zip(&reports).collect(), |_| {
+                    false
+                });
             (0..seconds).for_each(|_| minute.add_second(&second));
         }
         let mut two_minutes = minute.clone();

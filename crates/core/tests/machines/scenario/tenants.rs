@@ -41,6 +41,7 @@ pub(super) fn set_policy(ledger: &Ledger, tokens: &[&str]) -> Result<Command, St
 pub(super) fn evict(ledger: &Ledger, tokens: &[&str]) -> Result<Command, String> {
     let older_ms = find_option(tokens, "older").map(parse_duration_ms).transpose()?.unwrap_or(0);
     let filter = EvictionFilter {
+        engine: Default::default(),
         client: find_option(tokens, "client").map(ClientId::from_name),
         tenant: find_option(tokens, "tenant").and_then(|name| ledger.tenant_id(name)),
         features: find_option(tokens, "feature").map(parse).transpose()?,

@@ -83,7 +83,7 @@ async fn history_blocks(
         other => other?,
     };
     blocks.extend(chart_blocks(context, &history, caps).await?);
-    let note = "A peak is the highest one-minute average, rounded up. For bills, use the command.";
+    let note = "The busiest minute is the highest one-minute average, rounded up. The command also shows denied callers.";
     // The name needs no quoting, because the API has found a tenant with it.
     blocks.extend([
         Block::Note(note.to_owned()),
@@ -126,7 +126,10 @@ async fn chart_blocks(
             let url = context.query.url_with(&[("feature", feature)]);
             [Cell::from(*feature).with_link(url), rows.iter().filter_map(peak).max().into()]
         });
-        blocks.push(paged(context, Table::new("charts", &["Show the chart of", "#Peak"], rows)));
+        blocks.push(paged(
+            context,
+            Table::new("charts", &["Show the chart of", "#Busiest minute"], rows),
+        ));
     }
     Ok(blocks)
 }

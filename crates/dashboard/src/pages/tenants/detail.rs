@@ -5,12 +5,12 @@ use leasehold_pages::{Block, Button, Cell, Concern, Page, Section, Table, Tone, 
 use leasehold_wire::v1;
 
 use super::{
-    DENIALS_NOTE, Exactness, cap_share_cell, charts, reserved_cell, rule_label, tenant_row,
+    DENIALS_NOTE, Exactness, cap_share_cell, charts, months, reserved_cell, rule_label, tenant_row,
 };
 use crate::pages::{PageContext, feature_cell};
 use crate::view::result_section;
 
-/// The page has five tables, and must stay small if all are full.
+/// The page has six tables, and must stay small if all are full.
 const ROWS_PER_TABLE: usize = 20;
 
 /// Returns `None` if the URL names no tenant.
@@ -27,7 +27,10 @@ pub(crate) async fn page(context: &PageContext) -> Option<Page> {
         let concern = Concern::new(Tone::Warn, "The policy has no such tenant.", advice)
             .with_buttons([Button::link("Tenants", "/tenants")]);
         let now = Section::new("Now", [Block::Concerns(vec![concern])]);
-        return Some(Page::new(title, [now, charts::section(context, name, None).await]));
+        return Some(Page::new(
+            title,
+            [now, charts::section(context, name, None).await, months::section(context, name).await],
+        ));
     };
     let exactness = Exactness::new(context, &response);
     let notice = context.silent_nodes_notice(&response.silent_nodes);
@@ -42,6 +45,7 @@ pub(crate) async fn page(context: &PageContext) -> Option<Page> {
     }
     sections.push(denials_section(context, tenant, exactness));
     sections.push(charts::section(context, name, Some(tenant)).await);
+    sections.push(months::section(context, name).await);
     Some(Page::new(title, sections))
 }
 

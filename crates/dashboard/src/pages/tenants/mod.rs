@@ -6,6 +6,7 @@
 
 mod charts;
 pub(super) mod detail;
+mod months;
 
 use std::cmp::Reverse;
 
@@ -137,7 +138,12 @@ fn policy_section(context: &PageContext, response: &v1::ListTenantsResponse) -> 
 /// The overview's warnings about the policy.
 fn policy_concerns(context: &PageContext) -> Option<Block> {
     let warnings = context.overview.status.typed_warnings.iter().filter(|warning| {
-        matches!(warning.kind(), WarningKind::ReservationShort | WarningKind::PolicyUnconfirmed)
+        matches!(
+            warning.kind(),
+            WarningKind::ReservationShort
+                | WarningKind::UndeclaredTenant
+                | WarningKind::PolicyUnconfirmed
+        )
     });
     let concerns: Vec<Concern> = warnings
         .map(|warning| Concern::new(Tone::Warn, context.sentence(&warning.text), ""))

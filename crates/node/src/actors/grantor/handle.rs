@@ -21,6 +21,7 @@ use bytes::Bytes;
 use leasehold_actor::{AskError, CombiningLock, Inbox, Mailbox, ReplyTo, mailbox};
 use leasehold_core::activity::{ActivityPage, ActivityRequest, CallRecord};
 use leasehold_core::entitlement::Date;
+use leasehold_core::grantor::RecentRequest;
 use leasehold_core::grantor::message::{
     AttributedUsage, CheckoutItem, Denial, DenialKind, EngineUsage, FeatureUnits, GrantorResponse,
     HandOverOutcome, Recall,
@@ -102,6 +103,9 @@ pub(crate) enum GrantorRequest {
     },
     RecentCalls {
         reply: ReplyTo<Vec<Arc<CallRecord>>>,
+    },
+    RecentRequests {
+        reply: ReplyTo<Vec<RecentRequest>>,
     },
     Engines {
         slots: Vec<EngineSlot>,
@@ -461,6 +465,11 @@ impl GrantorHandle {
     /// Overloaded, stopped, or no answer in time.
     pub async fn recent_calls(&self) -> Result<Vec<Arc<CallRecord>>, AskError> {
         self.ask_actor_thread(REQUEST_TIMEOUT, |reply| GrantorRequest::RecentCalls { reply }).await
+    }
+
+    pub(crate) async fn recent_requests(&self) -> Result<Vec<RecentRequest>, AskError> {
+        self.ask_actor_thread(REQUEST_TIMEOUT, |reply| GrantorRequest::RecentRequests { reply })
+            .await
     }
 
     /// Returns the process of each slot, in order. `None`: it is not known.

@@ -190,6 +190,9 @@ impl GrantorState {
                 reply.send(self.grantor.read_checkout_page(now(&self.clock).steady, from))
             }
             GrantorRequest::RecentCalls { reply } => reply.send(self.grantor.recent_calls()),
+            GrantorRequest::RecentRequests { reply } => {
+                reply.send(self.grantor.recent_requests(now(&self.clock).steady))
+            }
             GrantorRequest::Engines { slots, reply } => {
                 reply.send(
                     slots.into_iter().map(|slot| self.grantor.engine(slot).cloned()).collect(),

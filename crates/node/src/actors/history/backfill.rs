@@ -65,8 +65,8 @@ struct RunningPass {
 pub(super) enum BackfillEvent {
     /// It is time to check whether a pass is due.
     Check,
-    OpenMinute(MinuteRecord),
-    Block(Resolution, u64, HistoryBlock),
+    OpenMinute(Box<MinuteRecord>),
+    Block(Resolution, u64, Box<HistoryBlock>),
     SourceRead(NodeId),
     /// The pass has ended. `complete_until`: this node has all records up to that minute. `None`: a
     /// member that may have others did not answer.
@@ -224,7 +224,7 @@ impl Backfill {
     ) -> Result<(), StorageError> {
         let Some(pass) = self.pass.take() else { return Ok(()) };
         let has_stored_minutes = archive.newest_minute() != pass.newest_minute_at_start;
-        archive.advance_to_newest_minute()?;
+        archive.advance_to_newest_minute(cluster_time_s(&self.context) / 60)?;
         let Some(complete_until) = complete_until else {
             self.retry_at = Instant::now() + self.retry_delay;
             self.retry_delay = MAX_RETRY_DELAY.min(2 * self.retry_delay);
@@ -340,7 +340,7 @@ impl Pass {
     ) -> Result<BackfillEvent, BoxError> {
         let quarters = resolution == Resolution::Quarter;
         let response = self.context.peers.fetch_history(node, quarters, number).await?;
-        Ok(BackfillEvent::Block(resolution, number, unpack_block(resolution, &response)?))
+        Ok(BackfillEvent::Block(resolution, number, Box::new(unpack_block(resolution, &response)?)))
     }
 
     async fn send(&self, event: BackfillEvent) -> Result<(), BoxError> {

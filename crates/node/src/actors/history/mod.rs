@@ -26,6 +26,7 @@ pub(crate) use backfill::describe_gap;
 use backfill::{Backfill, BackfillEvent};
 use leasehold_actor::{BoxError, CancellationToken, Inbox, Mailbox, ReplyTo, mailbox};
 use leasehold_core::id::PoolId;
+use leasehold_core::id::{Epoch, NodeId};
 use leasehold_core::ledger::{OUTAGES_LEVEL, ServiceOutage};
 use leasehold_core::time::{Moment, Now};
 use leasehold_core::usage::history::{CallerHealth, MIN_OUTAGE_S, MinuteRecord};
@@ -100,12 +101,13 @@ impl HistoryHandle {
     /// will send a newer version of it.
     pub(crate) fn store_minute(&self, minute: MinuteRecord, is_complete: bool) {
         let open = if is_complete { minute.checkpoint() } else { minute.clone() };
-        self.open_minute.send_replace(Some(Arc::new(open)));
+
         if let Err(error) =
             self.mailbox.try_send(HistoryRequest::StoreMinute { minute, is_complete })
         {
             tracing::debug!(%error, "a record of the history is fetched later");
         }
+        self.open_minute.send_replace(Some(Arc::new(open)));
     }
 
     /// Returns a block for another node. `None`: there is no answer.
@@ -140,6 +142,17 @@ impl HistoryHandle {
                 .await
                 .ok()
                 .flatten(),
+        }
+    }
+
+    /// Waits until the leader has recorded the planned stop of this node, and this node has stored that.
+    pub async fn wait_until_stop_is_recorded(&self, node: NodeId, epoch: Epoch) {
+        let has_stop = |minute: &Option<Arc<MinuteRecord>>| {
+            minute.iter().flat_map(|minute| &minute.state).any(|state| state.has_stop(node, epoch))
+        };
+        if self.open_minute.subscribe().wait_for(has_stop).await.is_ok() {
+            // The actor answers in order, so the minute is on disk afterwards.
+            let _ = self.mailbox.ask(REQUEST_TIMEOUT, HistoryRequest::CurrentMinute).await;
         }
     }
 
@@ -254,8 +267,8 @@ impl HistoryTask {
 
     fn handle(&mut self, request: HistoryRequest) {
         match request {
-            HistoryRequest::StoreMinute { minute, is_complete: false, .. } => {
-                self.archive.with_archive(|archive| archive.set_open_minute(&minute));
+            HistoryRequest::StoreMinute { minute, is_complete: false } => {
+                self.store_open_minute(&minute)
             }
             HistoryRequest::StoreMinute { minute, is_complete: true } => self.store_minute(&minute),
             HistoryRequest::Inventory(request, reply) => {
@@ -339,6 +352,17 @@ impl HistoryTask {
             let lasting = lasting.filter(|outage| !ledger.has_outage(*outage));
             (ledger.level() >= OUTAGES_LEVEL).then(|| ended.chain(lasting).collect())
         })
+    }
+
+    fn store_open_minute(&mut self, minute: &MinuteRecord) {
+        self.archive.with_archive(|archive| {
+            let (present_minute, _) = minute.progress();
+            if (1..archive.newest_minute()).contains(&present_minute) {
+                archive.rewind_to(present_minute)?;
+                self.backfill.restart(archive)?;
+            }
+            archive.set_open_minute(minute)
+        });
     }
 
     /// Stores a complete minute. If earlier records are missing, starts a backfill.

@@ -65,14 +65,36 @@ impl RecorderTask {
                 Some(_) | None => recorder.insert(self.resume_when_leading().await),
             };
             let began_at = Instant::now();
+            let leases = self.connected_leases();
             self.record(recording).await;
-            let next_at = if recording.is_behind(cluster_now(&self.context)) {
+            let next_at = if recording.has_unrecorded_stop()
+                || recording.is_behind(cluster_now(&self.context))
+            {
                 Instant::now() + CATCH_UP_INTERVAL
             } else {
                 began_at + Duration::from_millis(POLL_INTERVAL_MS)
             };
-            tokio::time::sleep_until(next_at).await;
+            // A node that has closed its lease waits for the next poll before it exits.
+            let mut applied = self.context.consensus.subscribe_applied();
+            let leases_changed = async {
+                while self.connected_leases() == leases {
+                    if applied.changed().await.is_err() {
+                        std::future::pending::<()>().await;
+                    }
+                }
+            };
+            let _ = tokio::time::timeout_at(next_at, leases_changed).await;
         }
+    }
+
+    fn connected_leases(&self) -> usize {
+        self.context.consensus.read(|replica| {
+            replica
+                .ledger
+                .nodes()
+                .filter_map(|(node, _)| replica.ledger.connected_epoch(node))
+                .count()
+        })
     }
 
     /// A leader without a quorum can't tell which nodes serve. The next one catches up.
@@ -143,6 +165,9 @@ impl RecorderTask {
                 )
             })
             .collect();
+        if recorder.has_unrecorded_stop() {
+            self.next_broadcast_at = Instant::now();
+        }
         let completed = recorder.advance(cluster_now(context), &roster, &reports, &without_log);
         context.history.set_pool_peaks(recorder.pool_peaks());
         self.propose_outages(recorder);

@@ -20,21 +20,25 @@ use crate::calendar::Calendar;
 /// of all tenants.
 pub const CAP_HISTORY_DAYS: u64 = 30;
 
+/// The reserved units of each feature, by tenant.
+pub type ReservedUnits = BTreeMap<FeatureId, BTreeMap<TenantId, u64>>;
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CapHistory {
     /// On how many of the days the use of tenants was recorded.
     pub recorded_days: usize,
     /// In the order of the caps, the oldest day first.
     pub days_by_cap: Vec<Vec<DayAboveCap>>,
+    /// For each feature with reservations: at least so many units were in use beyond them at one time.
+    pub shared_peaks: BTreeMap<FeatureId, u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DayAboveCap {
     pub day: Date,
-    /// The highest one-minute average, rounded up. For several features it is an upper bound, once
-    /// only quarters of an hour are left.
+    /// For several features it is an upper bound.
     pub peak: u64,
-    /// False: the cap was exceeded only if several features had their peaks in the same minute.
+    /// False: the cap was exceeded only if several features had their peaks at the same time.
     pub is_certain: bool,
 }
 
@@ -60,7 +64,11 @@ pub async fn tenant_history(
 ///
 /// # Errors
 /// This node can't read its history.
-pub async fn days_above_caps(context: &NodeContext, caps: Vec<Cap>) -> Result<CapHistory, Status> {
+pub async fn days_above_caps(
+    context: &NodeContext,
+    caps: Vec<Cap>,
+    reserved: ReservedUnits,
+) -> Result<CapHistory, Status> {
     let request = v1::ShowHistoryRequest {
         last_s: (CAP_HISTORY_DAYS - 1) * 86_400,
         step: v1::HistoryStep::Day.into(),
@@ -71,7 +79,7 @@ pub async fn days_above_caps(context: &NodeContext, caps: Vec<Cap>) -> Result<Ca
     let day_of = move |unix_s: u64| {
         calendar.day_at(jiff::Timestamp::from_second(unix_s.cast_signed()).ok()?)
     };
-    context.history.read(move |archive| query.days_above(archive, &caps, day_of)).await
+    context.history.read(move |archive| query.days_above(archive, &caps, &reserved, day_of)).await
 }
 
 pub struct TenantQuery {
@@ -88,6 +96,7 @@ pub struct TenantQuery {
 struct TenantStep {
     used: TenantUse,
     peak_at_s: u64,
+    denied: u64,
 }
 
 /// The features of one cap in one slot.
@@ -96,6 +105,9 @@ struct CappedUse {
     /// Its peak is the highest of one feature.
     merged: TenantUse,
     peak_sum_unit_s: u64,
+    /// The highest sampled peak of one feature, and the sum of all.
+    sampled_max: u64,
+    sampled_sum: u64,
 }
 
 impl TenantQuery {
@@ -159,16 +171,23 @@ impl TenantQuery {
         for (step, (from_s, until_s)) in self.query.steps().enumerate() {
             let known_s = sums.known_s[step];
             let expected_s = recorded_until_s.min(*until_s).saturating_sub(*from_s);
-            rows.extend(named.iter().map(|((tenant, feature), steps)| v1::TenantHistoryRow {
-                from_unix_s: from_s.cast_signed(),
-                until_unix_s: until_s.cast_signed(),
-                tenant: tenant.to_string(),
-                feature: feature.to_string(),
-                known_s,
-                is_complete: known_s >= expected_s.max(1),
-                unit_s: steps[step].used.unit_s,
-                peak_minute_unit_s: steps[step].used.peak_minute_unit_s,
-                peak_unix_s: steps[step].peak_at_s.cast_signed(),
+            rows.extend(named.iter().map(|((tenant, feature), steps)| {
+                v1::TenantHistoryRow {
+                    from_unix_s: from_s.cast_signed(),
+                    until_unix_s: until_s.cast_signed(),
+                    tenant: tenant.to_string(),
+                    feature: feature.to_string(),
+                    known_s,
+                    is_complete: known_s >= expected_s.max(1),
+                    unit_s: steps[step].used.unit_s,
+                    // A minute with gaps lacks unit-seconds, but the busiest one can't be below the average.
+                    peak_minute_unit_s: steps[step]
+                        .used
+                        .peak_minute_unit_s
+                        .max(steps[step].used.unit_s.saturating_mul(60) / known_s.max(1)),
+                    denied_callers: steps[step].denied,
+                    peak_unix_s: steps[step].peak_at_s.cast_signed(),
+                }
             }));
         }
         Ok(rows)
@@ -178,9 +197,11 @@ impl TenantQuery {
         &self,
         archive: &HistoryArchive,
         caps: &[Cap],
+        reserved: &ReservedUnits,
         day_of: impl Fn(u64) -> Option<Date>,
     ) -> Result<CapHistory, Status> {
         let mut recorded_days = BTreeSet::new();
+        let mut shared_peaks: BTreeMap<FeatureId, u64> = BTreeMap::new();
         let mut days_by_cap = vec![Vec::new(); caps.len()];
         for timed in self.blocks(archive) {
             let TimedBlock { slot_starts_s, slot_minutes, block } = timed?;
@@ -189,8 +210,29 @@ impl TenantQuery {
                 .filter_map(|(slot, start_s)| Some((slot, day_of(start_s?)?)))
                 .collect();
             recorded_days.extend(known_slots.iter().map(|(_, day)| *day));
+
+            let demand: BTreeMap<_, _> = block
+                .tenants()
+                .demand()
+                .map(|(tenant, feature, at)| ((tenant, feature), at))
+                .collect();
             let mut series_by_tenant: BTreeMap<TenantId, Vec<_>> = BTreeMap::new();
+            let mut shared_unit_s: BTreeMap<(&FeatureId, usize), u64> = BTreeMap::new();
             for (tenant, feature, use_at) in block.tenants().series() {
+                let demand_at = demand.get(&(tenant, feature));
+                let use_at = move |slot| (use_at(slot), demand_at.map_or(0, |at| at(slot).peak));
+                if let Some(by_tenant) = reserved.get(feature) {
+                    let own = by_tenant.get(&tenant).copied().unwrap_or(0);
+                    let peak = shared_peaks.entry(feature.clone()).or_default();
+                    let slot_s = slot_minutes * 60;
+                    for (slot, _) in &known_slots {
+                        let (used, sampled) = use_at(*slot);
+                        let sum = shared_unit_s.entry((feature, *slot)).or_default();
+                        *sum = sum
+                            .saturating_add(used.unit_s.saturating_sub(own.saturating_mul(slot_s)));
+                        *peak = (*peak).max(sampled.saturating_sub(own)).max(sum.div_ceil(slot_s));
+                    }
+                }
                 series_by_tenant.entry(tenant).or_default().push((feature, use_at));
             }
             for (cap, days) in caps.iter().zip(&mut days_by_cap) {
@@ -204,12 +246,15 @@ impl TenantQuery {
                 }
             }
         }
-        Ok(CapHistory { recorded_days: recorded_days.len(), days_by_cap })
+        Ok(CapHistory { recorded_days: recorded_days.len(), days_by_cap, shared_peaks })
     }
 }
 
 impl CappedUse {
-    fn add(&mut self, used: TenantUse) {
+    /// Records of release 0.3.0 have no sampled peak.
+    fn add(&mut self, (used, sampled): (TenantUse, u64)) {
+        self.sampled_max = self.sampled_max.max(sampled);
+        self.sampled_sum = self.sampled_sum.saturating_add(sampled);
         self.merged.add(used);
         self.peak_sum_unit_s = self.peak_sum_unit_s.saturating_add(used.peak_minute_unit_s);
     }
@@ -217,12 +262,12 @@ impl CappedUse {
     /// For example, two features have peaks of 4 and 3 in a quarter, and averages of 3 and 2. Their
     /// common peak is then between 5 and 7.
     fn record_excess(&self, cap: &Cap, slot_minutes: u64, day: Date, days: &mut Vec<DayAboveCap>) {
-        let peak = self.peak_sum_unit_s.div_ceil(60);
+        let peak = self.peak_sum_unit_s.div_ceil(60).max(self.sampled_sum);
         if peak <= cap.units.get() {
             return;
         }
         let least_unit_s = self.merged.peak_minute_unit_s.max(self.merged.unit_s / slot_minutes);
-        let is_certain = least_unit_s.div_ceil(60) > cap.units.get();
+        let is_certain = least_unit_s.div_ceil(60).max(self.sampled_max) > cap.units.get();
         if let Some(known) = days.last_mut().filter(|known| known.day == day) {
             known.peak = known.peak.max(peak);
             known.is_certain |= is_certain;
@@ -258,10 +303,22 @@ impl TenantSums {
         for (slot, _, step) in &slots {
             self.known_s[*step] = self.known_s[*step].saturating_add(columns.known_s(*slot));
         }
+        let is_requested = |tenant, feature: &FeatureId| {
+            selection.tenant.is_none_or(|only| only == tenant)
+                && selection.query.includes_feature(feature)
+        };
+        for (tenant, feature, demand_at) in
+            columns.demand().filter(|(tenant, feature, _)| is_requested(*tenant, feature))
+        {
+            for (slot, _, step) in slots.iter().filter(|(slot, ..)| demand_at(*slot).denied > 0) {
+                let sum = &mut self.steps_mut(tenant, feature)?[*step].denied;
+                *sum = sum.saturating_add(demand_at(*slot).denied);
+            }
+        }
         for (tenant, feature, use_at) in columns.series() {
-            let is_requested = selection.tenant.is_none_or(|only| only == tenant)
-                && selection.query.includes_feature(feature);
-            if !is_requested || slots.iter().all(|(slot, ..)| use_at(*slot).unit_s == 0) {
+            if !is_requested(tenant, feature)
+                || slots.iter().all(|(slot, ..)| use_at(*slot).unit_s == 0)
+            {
                 continue;
             }
             let steps = self.steps_mut(tenant, feature)?;
@@ -358,6 +415,30 @@ mod tests {
     }
 
     #[test]
+    fn a_short_burst_exceeds_a_cap_and_a_minute_with_gaps_is_not_below_the_average() {
+        let home = tempfile::tempdir().unwrap();
+        let mut archive = open(&home);
+        let feature: FeatureId = "tts.anna".parse().unwrap();
+        let mut minute = minute(FIRST_MINUTE, 20, 12);
+        minute.record.tenants.known_s = 20;
+        *minute.record.tenants.used_mut(ACME, &feature) = [80, 0].into();
+        *minute.record.tenants.demand_mut(ACME, &feature) = [12, 36].into();
+        archive.store_minute(&minute).unwrap();
+        let query = three_hours(Some(ACME), NEXT_DAY_S);
+        let rows = query.rows(&archive, |_| "acme".parse().ok()).unwrap();
+        assert_eq!((rows[0].peak_minute_unit_s / 60, rows[0].denied_callers), (4, 36));
+        let caps = [Cap {
+            tenant: ACME,
+            features: "*".parse().unwrap(),
+            units: 6_u64.try_into().unwrap(),
+        }];
+        let reserved = [(feature.clone(), [(ACME, 5)].into())].into();
+        let history =
+            query.days_above(&archive, &caps, &reserved, |_| "2026-12-20".parse().ok()).unwrap();
+        assert_eq!((history.days_by_cap[0][0].peak, history.shared_peaks[&feature]), (12, 7));
+    }
+
+    #[test]
     fn the_limit_of_series_applies_before_that_of_rows() {
         let home = tempfile::tempdir().unwrap();
         let archive = filled_archive(&home);
@@ -389,9 +470,15 @@ mod tests {
             let features = pattern.parse().unwrap();
             let caps = [Cap { tenant: ACME, features, units: units.try_into().unwrap() }];
             let day = "2026-12-20".parse().unwrap();
-            let history = three_hours(None, now_s).days_above(&archive, &caps, |_| Some(day));
+            let history =
+                three_hours(None, now_s)
+                    .days_above(&archive, &caps, &ReservedUnits::new(), |_| Some(day));
             let days = expected.map(|(peak, is_certain)| DayAboveCap { day, peak, is_certain });
-            let expected = CapHistory { recorded_days: 1, days_by_cap: vec![Vec::from_iter(days)] };
+            let expected = CapHistory {
+                recorded_days: 1,
+                days_by_cap: vec![Vec::from_iter(days)],
+                ..CapHistory::default()
+            };
             assert_eq!(history.unwrap(), expected, "{pattern} {units}");
         }
     }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use leasehold_cluster_tests::{Cluster, run_admin, wait_until};
+use leasehold_cluster_tests::{Cluster, fetch_metric, run_admin, wait_until};
 use leasehold_wire::v1;
 
 use super::{MonitoredCluster, TIMEOUT, cluster_settings};
@@ -15,6 +15,15 @@ const FOUR_HOURS_OF_STEPS: (Duration, usize) = (Duration::from_secs(120), 125);
 #[tokio::test(flavor = "multi_thread")]
 async fn alerts_on_callers_outages_and_old_checkouts_fire_and_resolve() {
     let mut cluster = Cluster::start(cluster_settings(), 1, &[(FEATURE, 5)]).await;
+    let http = cluster.layout(1).ports.http;
+    wait_until("callers are counted", TIMEOUT, async || {
+        fetch_metric(http, "leasehold_callers_age_seconds").await
+    })
+    .await;
+    let mut monitored = MonitoredCluster::with_steps(FOUR_HOURS_OF_STEPS, cluster, 1);
+    monitored.recording.include_caller_metrics();
+    monitored.expect_alerts("all is well", &[]).await;
+    let cluster = &mut monitored.cluster;
     let config = cluster.engine_config(&[1], "site-1");
     let client = leasehold_client::Client::connect(&config).unwrap();
     client.checkout(&[("not.bought", 1)]).await.expect_err("no set has the feature");
@@ -26,18 +35,16 @@ async fn alerts_on_callers_outages_and_old_checkouts_fire_and_resolve() {
         cluster.status(1).await.callers?.lost_license.filter(|lost| lost.count == 1)
     })
     .await;
-    run_admin(&mut cluster, 1, &["node", "fence", "1", "--reason", "a test"]).await;
+    run_admin(cluster, 1, &["node", "fence", "1", "--reason", "a test"]).await;
     wait_until("the time without service is an outage", TIMEOUT, async || {
         cluster.status(1).await.callers?.without_service_for_s
     })
     .await;
-    run_admin(&mut cluster, 1, &["node", "unfence", "1"]).await;
+    run_admin(cluster, 1, &["node", "unfence", "1"]).await;
     cluster.wait_until_ready(1).await;
     let client = leasehold_client::Client::connect(&config).unwrap();
     let license = client.checkout(&[(FEATURE, 1)]).await.unwrap();
 
-    let mut monitored = MonitoredCluster::with_steps(FOUR_HOURS_OF_STEPS, cluster, 1);
-    monitored.recording.include_caller_metrics();
     let alerts = [
         "LeaseholdCallersWentWithout",
         "LeaseholdCallsLostLicenses",

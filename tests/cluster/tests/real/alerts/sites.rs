@@ -89,6 +89,7 @@ async fn alerts_on_a_lost_majority_fire_and_resolve() {
         "LeaseholdDenied",
         "LeaseholdLeaseLow",
         "LeaseholdNoLeader",
+        "LeaseholdNoService",
         "LeaseholdNodeDown",
         "LeaseholdNodeNotReady",
         "LeaseholdProposalsFail",

@@ -60,7 +60,6 @@ async fn after_the_end_of_a_certificate_each_command_names_it_as_the_cause() {
         ),
         ("explain asr.tier1 --client engine", "REJECTED\nengines of engine can't connect"),
         ("explain asr.tier1", "GRANTED, but not to all"),
-        ("status", "(client engine): certificate expired"),
         ("denials", "certificate expired"),
     ] {
         wait_until(cause, TIMEOUT, async || {

@@ -1,6 +1,7 @@
-//! Caps, reservations and evictions at real nodes, judged by what the engines saw. All tests but
-//! two run only with `make slow T=tenants`.
+//! Caps, reservations and evictions at real nodes, judged by what the engines saw. Most tests
+//! run only with `make slow T=tenants`.
 
+mod changes;
 mod evictions;
 mod faults;
 mod lifecycle;

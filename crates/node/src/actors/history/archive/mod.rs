@@ -121,22 +121,43 @@ impl HistoryArchive {
         let mut blocks = find_blocks(&store, Resolution::Minute)?;
         blocks.append(&mut find_blocks(&store, Resolution::Quarter)?);
         let mut archive = Self { store: Arc::new(store), blocks, newest_minute: 0, gap };
-        archive.newest_minute = archive.find_newest_minute()?;
+        // Later minutes are from a time in which the clocks were ahead.
+        let (open_number, _) = archive.open_minute()?.progress();
+        archive.newest_minute =
+            archive.find_minute_before(if open_number > 0 { open_number + 1 } else { u64::MAX })?;
         Ok(archive)
     }
 
-    fn find_newest_minute(&self) -> Result<u64, StorageError> {
-        let Some(hour) = self.block_numbers(Resolution::Minute).next_back() else { return Ok(0) };
-        let block = self.read_whole_block(Resolution::Minute, hour)?;
+    /// The newest stored minute before this one. 0: there is none.
+    fn find_minute_before(&self, minute: u64) -> Result<u64, StorageError> {
         let slots = Resolution::Minute.slots_per_block();
-        let newest_slot = (0..slots).rev().find(|slot| block.get(as_slot(*slot)).is_some());
-        Ok(hour * slots + newest_slot.unwrap_or(0))
+        let Some(hour) = self.block_numbers(Resolution::Minute).rfind(|hour| hour * slots < minute)
+        else {
+            return Ok(0);
+        };
+        let block = self.read_whole_block(Resolution::Minute, hour)?;
+        let first = hour * slots;
+        let newest_slot =
+            (0..slots.min(minute - first)).rfind(|slot| block.get(as_slot(*slot)).is_some());
+        newest_slot.map_or_else(|| self.find_minute_before(first), |slot| Ok(first + slot))
+    }
+
+    /// Opens a gap before `present_minute` if later minutes are stored, which would hide one.
+    pub(crate) fn rewind_to(&mut self, present_minute: u64) -> Result<(), StorageError> {
+        if self.newest_minute <= present_minute {
+            return Ok(());
+        }
+        self.newest_minute = self.find_minute_before(present_minute)?;
+        self.set_gap(Some(self.gap.unwrap_or(u64::MAX).min(self.newest_minute)))
     }
 
     /// Call this after a backfill, which may have stored minutes after the newest one.
-    pub(crate) fn advance_to_newest_minute(&mut self) -> Result<(), StorageError> {
+    pub(crate) fn advance_to_newest_minute(
+        &mut self,
+        present_minute: u64,
+    ) -> Result<(), StorageError> {
         let previous = self.newest_minute;
-        self.newest_minute = previous.max(self.find_newest_minute()?);
+        self.newest_minute = previous.max(self.find_minute_before(present_minute + 1)?);
         if previous > 0 && self.newest_minute / MINUTES_PER_QUARTER > previous / MINUTES_PER_QUARTER
         {
             self.downsample(previous / MINUTES_PER_QUARTER)?;
@@ -186,6 +207,7 @@ impl HistoryArchive {
     /// Stores a complete minute. If two leaders have sent it, the record with more coverage wins.
     pub fn store_minute(&mut self, minute: &MinuteRecord) -> Result<(), StorageError> {
         let MinuteRecord { number, ref record, .. } = *minute;
+        self.rewind_to(number)?;
         // Minutes were skipped. An older gap stays as it is, because a backfill starts there.
         if self.newest_minute + 1 < number && self.gap.is_none() {
             self.set_gap(Some(self.newest_minute))?;
@@ -509,6 +531,27 @@ pub(crate) mod tests {
         };
         assert_eq!(records(archive), stored);
         assert_eq!(records(open(&home)), stored);
+    }
+
+    #[test]
+    fn minutes_from_clocks_that_were_ahead_hide_no_gap() {
+        let ahead = FIRST_MINUTE + 600;
+        // The node stops before the clocks are set right, or afterwards. It may be back only after the wrong minute.
+        for (stored, next) in
+            [([FIRST_MINUTE, ahead], FIRST_MINUTE + 9), ([ahead, FIRST_MINUTE], ahead + 1)]
+        {
+            let home = tempfile::tempdir().unwrap();
+            let mut archive = open(&home);
+            for number in stored {
+                archive.store_minute(&minute(number, 60, 5)).unwrap();
+                archive.set_open_minute(&minute(number + 1, 1, 5)).unwrap();
+            }
+            archive.set_gap(None).unwrap();
+            drop(archive);
+            let mut archive = open(&home);
+            archive.store_minute(&minute(next, 60, 5)).unwrap();
+            assert_eq!(archive.gap(), Some(FIRST_MINUTE));
+        }
     }
 
     #[test]

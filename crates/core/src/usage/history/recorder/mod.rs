@@ -10,23 +10,30 @@
 //! | in use, at a site and in the cluster | while a node of the site may have calls that it can't report, and for a checkout's lifetime afterwards |
 //! | callers who went without | while a node does not answer, and for their retries afterwards |
 //! | calls that lost a license | in the same times as the use, and while a node does not answer |
+//!
+//! A [planned stop](super::stops) is none of these.
+
+mod entries;
 
 use std::cell::LazyCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
-use leasehold_types::sdk_contract::RENEWALS_PER_TTL;
-
 use super::callers::{CallerTracker, Verdict};
-use super::double_grants::{DoubleGrantDetector, LoggedGrant};
+use super::double_grants::DoubleGrantDetector;
 use super::feed::{FeedEntry, NodeFeed};
 use super::shortage::{FeatureSupply, ShortageEstimator};
 use super::sums::UseSums;
-use super::{ClusterRoster, HistoryLocation, MinuteRecord, RecorderState, TenantRecord, UseRecord};
-use crate::activity::{Activity, ActivityPage, ActivityRequest, CallFailure, CallKey, CallRecord};
+use super::{
+    ClusterRoster, HistoryLocation, MIN_OUTAGE_S, MinuteRecord, RecorderState, TenantRecord,
+    UseRecord,
+};
+use crate::activity::{
+    ActivityPage, ActivityRequest, CallFailure, CallKey, CallQueue, CallRecord, RETRY_WINDOW_MS,
+};
 use crate::grantor::message::GrantorReport;
-use crate::id::{CheckoutId, Epoch, FeatureId, NodeId, PoolId};
+use crate::id::{Epoch, FeatureId, NodeId, PoolId, TenantId};
 use crate::ledger::ServiceOutage;
 use crate::time::Now;
 
@@ -38,10 +45,14 @@ const MAX_MINUTES_PER_ADVANCE: usize = 10;
 const MAX_CLOCK_STEP_MS: u64 = 60_000;
 /// The next leader gets the undecided callers if they are at most so many.
 const MAX_HANDED_OVER_CALLERS: usize = 200;
-/// How many verdicts one poll carries: the newest ones, of each kind of failure.
-const MAX_VERDICTS_PER_POLL: usize = 500;
+/// The same just after a planned stop, when a new leader is likely.
+const MAX_CALLERS_AT_STOP: usize = 4_000;
+/// How many verdicts one poll carries, of each kind of failure.
+const MAX_VERDICTS_PER_POLL: usize = 1_000;
 /// An older heartbeat is stale. Nodes send one each second.
 const MAX_REPORT_AGE_MS: u64 = 5_000;
+/// A sample of the tenants' use stands for at most this time, which bridges a planned change of leader.
+const MAX_SAMPLE_DISTANCE_MS: u64 = 8_000;
 
 /// A node's last heartbeat, and its age.
 #[derive(Clone, Copy, Debug)]
@@ -62,7 +73,9 @@ pub struct HistoryRecorder {
     shortages: ShortageEstimator,
     callers: CallerTracker,
     double_grants: DoubleGrantDetector,
-    verdicts: BTreeMap<CallFailure, Vec<CallRecord>>,
+    verdicts: BTreeMap<CallFailure, CallQueue<MAX_VERDICTS_PER_POLL>>,
+    /// The calls that have just moved or ended, each with the node that saw it. The stop of their former node may seem to be later.
+    just_seen: VecDeque<(u64, NodeId, CallKey)>,
     /// When this node began to record, and when it last did.
     started_ms: u64,
     last_advance: Now,
@@ -89,6 +102,7 @@ impl HistoryRecorder {
             shortages: ShortageEstimator::default(),
             double_grants: DoubleGrantDetector::default(),
             verdicts: BTreeMap::new(),
+            just_seen: VecDeque::new(),
             started_ms: now_ms,
             last_advance: now,
         }
@@ -100,12 +114,18 @@ impl HistoryRecorder {
         let mut state = self.state.clone();
         let cursors = self.feeds.iter().filter_map(|(node, feed)| Some((*node, feed.recorded?)));
         state.cursors.extend(cursors);
-        if self.callers.undecided().len() <= MAX_HANDED_OVER_CALLERS {
-            state.undecided = self.callers.undecided().cloned().collect();
+        if self.callers.undecided().len() <= self.max_handed_over_callers() {
+            state.undecided = self.callers.undecided().collect();
         } else {
             state.health.mark_retries_uncertain();
         }
         MinuteRecord { state: Some(state), ..self.minute.clone() }
+    }
+
+    fn max_handed_over_callers(&self) -> usize {
+        let is_stopping =
+            self.state.health.as_of_s * 1_000 <= self.state.stops.last_ms + 2 * POLL_INTERVAL_MS;
+        if is_stopping { MAX_CALLERS_AT_STOP } else { MAX_HANDED_OVER_CALLERS }
     }
 
     /// The cluster's peak of each pool in the last seconds.
@@ -131,15 +151,14 @@ impl HistoryRecorder {
     ) -> BTreeMap<NodeId, ActivityRequest> {
         self.follow_clock(now);
         let now_ms = time_of_day_ms(now);
-        let verdicts: Vec<CallRecord> = std::mem::take(&mut self.verdicts)
-            .into_values()
-            .flat_map(|mut calls| {
-                calls.split_off(calls.len().saturating_sub(MAX_VERDICTS_PER_POLL))
-            })
-            .collect();
+        let queues = std::mem::take(&mut self.verdicts);
+        let verdicts: Vec<CallRecord> =
+            queues.values().flat_map(CallQueue::iter).map(|call| CallRecord::clone(call)).collect();
+        self.state.stops.nodes.retain(|node, _| roster.members.contains_key(node));
         let requests = roster.members.iter().map(|(node, member)| {
             let feed = self.feeds.entry(*node).or_insert_with(|| {
-                NodeFeed::new(member.site.clone(), self.state.cursors.remove(node), now_ms)
+                let stopped = self.state.stops.nodes.get(node).copied();
+                NodeFeed::new(member.site.clone(), self.state.cursors.remove(node), stopped, now_ms)
             });
             let request = feed.request(now_ms, roster.checkout_hold_ms);
             (*node, ActivityRequest { verdicts: verdicts.clone(), ..request })
@@ -176,21 +195,31 @@ impl HistoryRecorder {
         };
         let fresh = reports.iter().filter(is_fresh);
         let reports = fresh.map(|(node, latest)| (*node, latest.report)).collect();
-        let tenant_sample = TenantRecord::sample(roster, &reports);
+        let is_idle = |node: &NodeId| {
+            self.feeds.get(node).is_some_and(|feed| feed.in_use.is_empty() && feed.was_heard)
+        };
+        let tenant_sample = TenantRecord::sample(roster, &reports, is_idle);
         for (node, report) in reports.iter().filter(|(node, _)| without_log.contains(node)) {
             if let Some(feed) = self.feeds.get_mut(node) {
                 feed.add_report(report, now_ms);
             }
         }
+        let is_first = !self.sums.knows_pools();
         self.sums.learn_pools(roster);
-        let watermarks_ms = self.feeds.values().filter_map(|feed| feed.watermark_ms(now_ms));
-        let until_s = watermarks_ms.min().unwrap_or(0).min(now_ms) / 1_000;
+        if is_first {
+            self.state.stops.add_to(&mut self.sums);
+        }
+        let until_s = self.watermark_ms(now_ms, roster) / 1_000;
         let mut completed = Vec::new();
         while self.state.health.as_of_s < until_s && completed.len() < MAX_MINUTES_PER_ADVANCE {
             let second = self.state.health.as_of_s;
             completed.extend(self.open_minute(second / 60));
             let is_known = self.record_second(second, roster);
-            if is_known && now_ms <= second * 1_000 + MAX_REPORT_AGE_MS {
+            if is_known
+                && tenant_sample.known_s > 0
+                && now_ms <= second * 1_000 + MAX_SAMPLE_DISTANCE_MS
+            {
+                self.state.stops.add_to_tenants(roster, &mut self.minute.record.tenants);
                 self.minute.record.tenants.add_second(&tenant_sample);
             }
             // The roster says what is bought now, which may differ from a time long ago.
@@ -211,6 +240,28 @@ impl HistoryRecorder {
         self.feeds.values().any(has_more)
             || (self.state.health.as_of_s * 1_000 + MAX_CLOCK_STEP_MS < now_ms
                 && self.feeds.values().all(|feed| feed.watermark_ms(now_ms) != Some(0)))
+    }
+
+    /// Whether a node waits until its planned stop is recorded.
+    #[must_use]
+    pub fn has_unrecorded_stop(&self) -> bool {
+        self.feeds.iter().any(|(node, feed)| {
+            feed.stopped.is_some_and(|epoch| !self.state.has_stop(*node, epoch))
+        })
+    }
+
+    /// The time up to which no node that answers can add an entry.
+    fn watermark_ms(&mut self, now_ms: u64, roster: &ClusterRoster) -> u64 {
+        // The last node need not wait for the end of the second in which it stops.
+        let end_of_second_ms = (now_ms + 1).next_multiple_of(1_000);
+        let watermarks_ms = self.feeds.iter_mut().filter_map(|(node, feed)| {
+            let member = roster.members.get(node);
+            if member.is_some_and(|member| feed.stay_stopped(member.live_epoch, end_of_second_ms)) {
+                return Some(end_of_second_ms);
+            }
+            feed.watermark_ms(now_ms).map(|watermark_ms| watermark_ms.min(now_ms))
+        });
+        watermarks_ms.min().unwrap_or(0)
     }
 
     /// Begins again at the present if the time of day has jumped.
@@ -268,6 +319,8 @@ impl HistoryRecorder {
         while let Some(entry) = entries.next_if(|(at_ms, ..)| *at_ms < span_ms.start) {
             self.apply(entry, roster);
         }
+        self.state.stops.expire_calls(span_ms.end, &mut self.sums);
+        self.end_doubtful_stops(&span_ms, roster);
         let mut silent = self.update_summed_nodes(&span_ms);
         let mut has_service = self.has_service(&span_ms, roster);
         self.sums.mark_all_risen(span_ms.start);
@@ -280,6 +333,7 @@ impl HistoryRecorder {
                 self.sums.record_peaks(at_ms, roster, &mut self.minute.record);
             }
         }
+        self.settle_races(span_ms.end, roster);
         silent.extend(self.update_summed_nodes(&span_ms));
         has_service |= self.has_service(&span_ms, roster);
         self.state.record_service(second, has_service);
@@ -292,180 +346,16 @@ impl HistoryRecorder {
         known.contains(&None)
     }
 
-    fn apply(&mut self, (at_ms, node, entry): (u64, NodeId, FeedEntry), roster: &ClusterRoster) {
-        let Some(feed) = self.feeds.get_mut(&node) else { return };
-        match entry {
-            FeedEntry::Begin(snapshot) => {
-                let was_summed = feed.is_summed;
-                set_summed(&mut self.sums, feed, false);
-                feed.begin(snapshot);
-                set_summed(&mut self.sums, feed, was_summed);
-            }
-            FeedEntry::End => {
-                set_summed(&mut self.sums, feed, false);
+    /// Treats a stopped node as silent if a process without a log has served since, or during an outage, in which
+    /// callers reach no node.
+    fn end_doubtful_stops(&mut self, span_ms: &Range<u64>, roster: &ClusterRoster) {
+        let stops = &self.state.stops;
+        let is_outage = stops.last_ms + MIN_OUTAGE_S * 1_000 <= span_ms.start
+            && !self.has_service(span_ms, roster);
+        for (_, feed) in self.feeds.iter_mut().filter(|(node, _)| stops.nodes.contains_key(node)) {
+            if is_outage || feed.served_earlier_at(span_ms.start) {
                 feed.end();
-                self.state.mark_unseen_calls(&feed.site, at_ms + roster.checkout_hold_ms);
-                self.state.health.mark_retries_uncertain();
             }
-            FeedEntry::Logged { activity, recorded } => {
-                feed.recorded = recorded.or(feed.recorded);
-                let is_new = recorded.is_some() && at_ms / 1_000 >= self.state.since_s;
-                self.apply_to_node(at_ms, node, &activity, roster);
-                self.apply_to_callers(at_ms, activity, is_new);
-            }
-        }
-    }
-
-    fn apply_to_node(
-        &mut self,
-        at_ms: u64,
-        node: NodeId,
-        activity: &Activity,
-        roster: &ClusterRoster,
-    ) {
-        let Some(feed) = self.feeds.get_mut(&node) else { return };
-        let expired_at_ms = at_ms + roster.checkout_hold_ms;
-        match *activity {
-            Activity::InUse { pool, units } => {
-                let before = if units > 0 {
-                    feed.in_use.insert(pool, units)
-                } else {
-                    feed.in_use.remove(&pool)
-                };
-                if feed.is_summed {
-                    let before = before.unwrap_or(0);
-                    self.sums.change(&feed.site, pool, before, units);
-                    if before > units
-                        && let Some(feature) = roster.features.get(&pool)
-                    {
-                        self.shortages.on_returned(feature, before - units);
-                    }
-                }
-            }
-            Activity::Standing(standing) => {
-                feed.set_standing(standing, expired_at_ms);
-                // Other nodes may reclaim all of its calls within this second.
-                if feed.may_have_duplicates(at_ms) {
-                    set_summed(&mut self.sums, feed, false);
-                }
-            }
-            Activity::CallsDropped => {
-                set_summed(&mut self.sums, feed, false);
-                feed.drop_calls();
-                self.state.mark_unseen_calls(&feed.site, expired_at_ms);
-            }
-            Activity::Duplicated { checkout, at: other } => {
-                self.mark_stale_copy(
-                    at_ms,
-                    self.double_grants.id_at(other, checkout),
-                    other,
-                    node,
-                    roster,
-                );
-            }
-            Activity::Granted { first_checkout, ref requests } => {
-                for (index, request) in requests.iter().enumerate() {
-                    let grant = LoggedGrant { at_ms, node, checkout: first_checkout.after(index) };
-                    let both = self.double_grants.add(*request, grant, roster.checkout_hold_ms);
-                    if let Some([earlier, later]) = both {
-                        self.discount_grant(earlier, later.at_ms, later.node, roster);
-                    }
-                }
-            }
-            Activity::TakenOver { checkout, from } => {
-                self.on_taken_over(LoggedGrant { at_ms, node, checkout }, from, roster);
-            }
-            Activity::Waiting { request, .. } => self.on_ungranted(at_ms, node, request, roster),
-            Activity::Failed { ref call, .. } if call.failure == CallFailure::Denied => {
-                self.on_ungranted(at_ms, node, call.key, roster);
-            }
-            Activity::Uncertain(_)
-            | Activity::Failed { .. }
-            | Activity::DeniedAgain { .. }
-            | Activity::Replacement { .. } => {}
-        }
-    }
-
-    /// An engine that has got the answer to an earlier takeover presents the receipt of that node.
-    fn on_taken_over(&mut self, grant: LoggedGrant, receipt_node: NodeId, roster: &ClusterRoster) {
-        let both = self.double_grants.add(grant.checkout.into(), grant, roster.checkout_hold_ms);
-        if let Some([earlier, later]) = both.filter(|[earlier, _]| earlier.node != receipt_node) {
-            self.discount_grant(earlier, later.at_ms, later.node, roster);
-        }
-    }
-
-    /// A node has seen a request without granting it.
-    fn on_ungranted(&mut self, at_ms: u64, node: NodeId, request: CallKey, roster: &ClusterRoster) {
-        let grant = self.double_grants.unanswered_grant(request, at_ms);
-        if let Some(grant) = grant.filter(|grant| grant.node != node) {
-            self.discount_grant(grant, at_ms, node, roster);
-        }
-    }
-
-    /// Stops counting a grant, because its engine has asked `next_node` afterwards. If the engine uses
-    /// the grant after all, the first renewal corrects that, so the use is not known until then.
-    fn discount_grant(
-        &mut self,
-        grant: LoggedGrant,
-        at_ms: u64,
-        next_node: NodeId,
-        roster: &ClusterRoster,
-    ) {
-        self.mark_stale_copy(at_ms, grant.checkout, grant.node, next_node, roster);
-        if let Some(feed) = self.feeds.get(&grant.node) {
-            let renewed_ms = at_ms + roster.checkout_hold_ms / RENEWALS_PER_TTL;
-            self.state.mark_unseen_calls(&feed.site, renewed_ms);
-        }
-    }
-
-    /// Takes the node `stale_at` out of the sums, until it has stopped counting the checkout.
-    fn mark_stale_copy(
-        &mut self,
-        at_ms: u64,
-        checkout: CheckoutId,
-        stale_at: NodeId,
-        continued_at: NodeId,
-        roster: &ClusterRoster,
-    ) {
-        self.callers.on_stale_copy(at_ms, checkout.into(), stale_at);
-        let is_alive = at_ms + roster.checkout_hold_ms > self.state.health.as_of_s * 1_000;
-        if let Some(feed) = self.feeds.get_mut(&stale_at).filter(|_| is_alive) {
-            feed.add_stale_copy(checkout, continued_at, at_ms);
-            set_summed(&mut self.sums, feed, false);
-        }
-    }
-
-    /// Entries that are not new only refresh the tracker's memory.
-    fn apply_to_callers(&mut self, at_ms: u64, activity: Activity, is_new: bool) {
-        let health = &mut self.state.health;
-        match activity {
-            Activity::Granted { requests, .. } => {
-                health.count_granted(if is_new { requests.len() as u64 } else { 0 });
-                self.callers.on_granted(at_ms, requests);
-            }
-            Activity::Waiting { request, wait_ms } => {
-                self.callers.on_waiting(request, at_ms.saturating_add(wait_ms));
-            }
-            Activity::Replacement { request } => self.callers.on_replacement(at_ms, request),
-            Activity::Failed { call, evidence } if is_new => {
-                let has_service =
-                    health.without_service_from_s.is_none_or(|from_s| at_ms / 1_000 < from_s);
-                self.callers.on_failed(at_ms, Arc::unwrap_or_clone(call), evidence, has_service);
-            }
-            Activity::DeniedAgain { request, times } if is_new => {
-                self.callers.on_denied_again(at_ms, request, times)
-            }
-            Activity::Uncertain(failure) if is_new => {
-                health.mark_uncertain(failure, health.as_of_s)
-            }
-            Activity::Failed { .. }
-            | Activity::DeniedAgain { .. }
-            | Activity::Uncertain(_)
-            | Activity::TakenOver { .. }
-            | Activity::Duplicated { .. }
-            | Activity::InUse { .. }
-            | Activity::Standing(_)
-            | Activity::CallsDropped => {}
         }
     }
 
@@ -534,9 +424,21 @@ impl HistoryRecorder {
         let record = &mut self.minute.record;
         let sums = &self.sums;
         let recent_peaks = LazyCell::new(|| sums.recent_peaks());
-        for verdict in self.callers.take_verdicts((second + 1) * 1_000) {
+        // A planned stop freezes only what running calls use, so a limit that denies a caller is really full.
+        let is_frozen_by_stop = second * 1_000
+            < state.stops.last_ms + roster.checkout_hold_ms + RETRY_WINDOW_MS
+            && state.health.uncertain_until_s(CallFailure::LostLicense) <= second;
+        for mut verdict in self.callers.take_verdicts((second + 1) * 1_000) {
+            verdict.call.is_below_limit &= !is_frozen_by_stop;
             let is_harmed = state.health.count_verdict(&verdict);
-            let Verdict { call, .. } = verdict;
+            let Verdict { call, is_counted, .. } = verdict;
+            if is_counted
+                && call.failure == CallFailure::Denied
+                && call.tenant != TenantId::NONE
+                && let Some(feature) = state.counted_feature(&call, roster)
+            {
+                record.tenants.demand_mut(call.tenant, &feature).denied += 1;
+            }
             if is_harmed && let Some(feature) = state.counted_feature(&call, roster) {
                 record.count_call(call.failure, &feature, &call.site);
                 let supply = FeatureSupply {
@@ -547,7 +449,7 @@ impl HistoryRecorder {
                     record.shortages.entry(feature).or_default().add(shortage);
                 }
             }
-            self.verdicts.entry(call.failure).or_default().push(call);
+            self.verdicts.entry(call.failure).or_default().insert(Arc::new(call));
         }
         let is_uncertain = |failure| u64::from(second < state.health.uncertain_until_s(failure));
         record.callers.recorded_s += 1;
@@ -595,11 +497,11 @@ fn time_of_day_ms(now: Now) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::roster::RosterMember;
     use super::*;
     use crate::activity::{ActivityLog, NodeStanding};
     use crate::id::ProcessId;
     use crate::time::Moment;
+    use crate::usage::history::roster::RosterMember;
 
     fn now(ms: u64) -> Now {
         Now { steady: Moment(ms), wall_ms: ms.cast_signed() }
