@@ -211,7 +211,10 @@ impl SimWorld {
                 let is_isolated = lease.is_some_and(|lease| lease.is_isolated);
                 if is_isolated { "node marked as isolated" } else { "lease ended" }
             }
-            (Command::Allocate { .. }, _) => "units preallocated at their home site",
+            (Command::Allocate { .. }, _) => {
+                self.preallocated_at = self.now;
+                "units preallocated at their home site"
+            }
             (Command::Freeze { .. }, _) => "freeze refused, a heartbeat came first",
             (Command::OpenLease { after, .. }, _) => opening_kind(after.0 == 0, outcome),
             (Command::SetTimings { .. }, CommandOutcome::Done) => "fault timings changed",

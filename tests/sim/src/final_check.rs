@@ -151,7 +151,10 @@ impl SimWorld {
         // A grantor may not have the answer to its last operation yet. That is no leak, so wait for
         // it, and for the operations that begin meanwhile.
         let started_at = *self.accounting_started_at.get_or_insert(self.now);
-        if self.has_operation_in_flight() && started_at + 5 * SECOND > self.now {
+        let is_preallocation_in_flight = self.now < self.preallocated_at + SECOND;
+        if (self.has_operation_in_flight() || is_preallocation_in_flight)
+            && started_at + 5 * SECOND > self.now
+        {
             self.schedule_final_check(self.now + 10 * MS, FinalCheckStep::CheckAccounting);
             return;
         }

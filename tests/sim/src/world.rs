@@ -111,6 +111,8 @@ pub(crate) struct SimWorld {
     pub(crate) backup_pending: Option<(u64, TrueTime)>,
     /// When the final check of all units began.
     pub(crate) accounting_started_at: Option<TrueTime>,
+    /// When the leader last allocated units that no grantor had asked for.
+    pub(crate) preallocated_at: TrueTime,
     pub(crate) is_finished: bool,
     last_rpc_id: RpcId,
 }
@@ -203,6 +205,7 @@ impl SimWorld {
             fairness: FairnessTracker::default(),
             backup_pending: None,
             accounting_started_at: None,
+            preallocated_at: 0,
             is_finished: false,
             last_rpc_id: 0,
             plan,

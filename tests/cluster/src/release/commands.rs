@@ -108,7 +108,8 @@ fn parse_required(help: &str) -> Vec<String> {
         } else if !["[OPTIONS]", "<COMMAND>", "[COMMAND]"].contains(&token) {
             position += 1;
             lines.push(format!("argument {position}"));
-            if token.starts_with('<') {
+            // A group such as `<--a <A>|--b <B>>` is one requirement, however many choices it has.
+            if token.starts_with('<') && !token.contains('|') && !token.ends_with(">>") {
                 lines.push(format!("{REQUIRED_PREFIX}argument {position}"));
             }
         }

@@ -53,7 +53,11 @@ fn secrets_policies_sessions_backups_and_statements_of_every_release_are_read() 
         let recorded = std::fs::read(release.file("formats.json")).unwrap();
         let [before, now]: [Value; 2] =
             [recorded, output.stdout].map(|json| serde_json::from_slice(&json).unwrap());
-        assert_eq!(differences(&before, &now), [""; 0], "{release:?}");
+        // 0.3.0 has taken the unknown seconds of a minute for idle, so these peaks were below their averages.
+        let corrected = ["peak was 2 and is 2.4", "peak was 0.5 and is 0.6"];
+        let mut changes = differences(&before, &now);
+        changes.retain(|change| !corrected.iter().any(|end| change.ends_with(end)));
+        assert_eq!(changes, [""; 0], "{release:?}");
     }
 }
 

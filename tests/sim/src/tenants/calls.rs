@@ -87,8 +87,8 @@ impl SimWorld {
 
     /// Whether a running call will reach its longest duration.
     pub(crate) fn has_call_with_deadline(&self) -> bool {
-        let policy = self.raft.ledger.policy();
-        self.running_calls().iter().any(|call| call.max_duration_ms(policy).is_some())
+        let catalog = self.raft.ledger.catalog();
+        self.running_calls().iter().any(|call| call.max_duration_ms(&catalog).is_some())
     }
 
     /// Records that an engine has received a grant.

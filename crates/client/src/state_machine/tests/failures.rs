@@ -43,11 +43,11 @@ fn a_caller_is_reported_under_its_one_request_id_unless_a_node_has_decided_it() 
 #[test]
 fn a_denied_caller_is_reported_if_it_gives_up_during_a_retry() {
     let mut machine = machine_with_nodes(1);
-    machine.checkout(0, checkout_request());
+    let key = machine.checkout(0, CheckoutTerms { wait_ms: 5_000, ..checkout_request() });
     let first = only_call(&mut machine);
     machine.on_call_ended(0, first.id, Ok(checkout_denied(Reason::Exhausted)));
     next_call(&mut machine);
-    machine.tick(60_000);
+    machine.cancel(key.unwrap());
     assert_eq!(machine.failure_report(60_000).unwrap().failures[0].reason(), Reason::Exhausted);
 }
 

@@ -49,8 +49,12 @@ async fn alerts_on_licenses_fire_at_a_real_node_and_resolve() {
     let mut monitored = MonitoredCluster::new(cluster, 1);
     let mut engines = EngineGroup::new();
     engines.add(UNITS, &monitored.cluster.engine_config(&[1], "site-1"), LONG_CALLS);
-    let no_entitlement_alerts =
-        ["LeaseholdDenied", "LeaseholdEntitlementMissing", "LeaseholdNodeNotReady"];
+    let no_entitlement_alerts = [
+        "LeaseholdDenied",
+        "LeaseholdEntitlementMissing",
+        "LeaseholdNoService",
+        "LeaseholdNodeNotReady",
+    ];
     monitored.expect_alerts("no entitlement is installed", &no_entitlement_alerts).await;
 
     monitored.cluster.install_features(&[(FEATURE, UNITS as u64)]).await;
@@ -98,7 +102,8 @@ async fn alerts_on_certificates_fire_before_and_after_one_expires() {
         (status == 503 && page.contains("node-1.pem has expired on")).then_some(())
     })
     .await;
-    let expired_alerts = ["LeaseholdCertificateExpires", "LeaseholdNodeNotReady"];
+    let expired_alerts =
+        ["LeaseholdCertificateExpires", "LeaseholdNoService", "LeaseholdNodeNotReady"];
     monitored.expect_alerts("the certificate has expired", &expired_alerts).await;
     renew_certificate(&mut monitored.cluster, &ca, 200 * DAY);
     monitored.expect_alerts("the certificate was renewed", &[]).await;

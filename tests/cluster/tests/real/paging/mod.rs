@@ -120,11 +120,23 @@ async fn ordinary_work_is_no_page_and_leaves_the_numbers_exact() {
     }
     wait_for_more(&bank.served, 2 * PAGE_WITHIN.as_secs()).await;
 
-    let mut seen = String::new();
-    for command in
-        ["status", "history --last 6m --by minute", "history --all-tenants --last 6m --by minute"]
-    {
-        seen += &run_cli(cluster, 1, "admin", &Vec::from_iter(command.split(' '))).await.stdout;
+    let seen = run_admin(cluster, 1, &["status"]).await;
+    for options in [&[][..], &["--all-tenants"]] {
+        let history = run_admin(
+            cluster,
+            1,
+            &[&["history", "--from", "10m", "--by", "minute"], options].concat(),
+        )
+        .await;
+        // The record begins within the first minute.
+        let mut minutes: Vec<_> = history
+            .lines()
+            .filter(|row| row.contains(FEATURE) && row.contains('?'))
+            .map(|row| &row[..16])
+            .collect();
+        minutes.dedup();
+        assert!(history.contains(FEATURE) && minutes.len() <= 1, "{history}");
+        println!("{history}");
     }
     assert_eq!(bank.denied.load(Ordering::Relaxed), 0, "{seen}");
     assert!(limited.iter().all(|callers| callers.denied.load(Ordering::Relaxed) > 20));
