@@ -78,6 +78,15 @@ paths:
       responses:
         "200": { description: The installation, content: { application/json: { schema: { $ref: "#/components/schemas/Overview" } } } }
         default: { $ref: "#/components/responses/Error" }
+    patch:
+      operationId: changeInstallation
+      summary: Moves an installation to another customer, or renames it
+      description: Missing fields stay as they are. Closed statements, and each customer's part of them, don't change.
+      x-roles: [sales]
+      requestBody: { required: true, content: { application/json: { schema: { $ref: "#/components/schemas/InstallationChange" } } } }
+      responses:
+        "200": { description: The installation, content: { application/json: { schema: { $ref: "#/components/schemas/Installation" } } } }
+        default: { $ref: "#/components/responses/Error" }
   /installations/{installation}/codes:
     parameters: [{ $ref: "#/components/parameters/Installation" }]
     post:
@@ -294,6 +303,7 @@ components:
         name: { type: string }
         contact: { type: string }
         external_id: { type: [string, "null"] }
+        warnings: { type: array, items: { type: string }, description: "Likely mistakes, only in the answer that adds it" }
 
     NewInstallation:
       type: object
@@ -311,6 +321,12 @@ components:
       properties:
         reference: { $ref: "#/components/schemas/Name" }
         sets: { type: array, minItems: 1, maxItems: 256, items: { $ref: "#/components/schemas/LicenseSet" } }
+    InstallationChange:
+      type: object
+      additionalProperties: false
+      properties:
+        customer_id: { type: integer, format: int64 }
+        name: { $ref: "#/components/schemas/Name" }
     Installation:
       type: object
       required: [id, name, customer_id, customer, external_id, contact, cluster, legacy, serial, contact_days]
@@ -324,6 +340,7 @@ components:
         cluster: { type: [string, "null"], description: The cluster that has enrolled last }
         legacy: { type: [string, "null"], description: "The legacy reference, until a cluster has enrolled" }
         serial: { type: integer, format: int64, description: That of the newest entitlement }
+        warnings: { type: array, items: { type: string }, description: "Likely mistakes, only in the answer that adds it" }
         contact_days: { type: integer, format: int64 }
     Overview:
       allOf:
@@ -412,6 +429,8 @@ components:
         units: { type: array, items: { $ref: "#/components/schemas/UnitsChange" } }
         renew: { type: array, items: { $ref: "#/components/schemas/Renewal" } }
         remove: { type: array, items: { $ref: "#/components/schemas/DottedName" } }
+        undo: { type: [string, "null"], description: The reference of the order that this one takes back. It allows no other change }
+        end: { type: boolean, description: "Removes all sets, and voids all codes. It allows no other change" }
         contact_days: { type: [integer, "null"], format: int64, minimum: 60, maximum: 4294967295 }
         accept_losses: { type: boolean, default: false, description: "Without this, an order whose preview has `losses` gets 409" }
         fingerprint: { type: [string, "null"], description: From a preview. The order gets 409 unless it still does exactly that }
@@ -444,6 +463,8 @@ components:
         units: { type: array, items: { $ref: "#/components/schemas/UnitsChange" } }
         renew: { type: array, items: { $ref: "#/components/schemas/Renewal" } }
         remove: { type: array, items: { $ref: "#/components/schemas/DottedName" } }
+        undo: { type: [string, "null"], description: The reference of the order that this one takes back. It allows no other change }
+        end: { type: boolean, description: "Removes all sets, and voids all codes. It allows no other change" }
         contact_days: { type: [integer, "null"], format: int64 }
 
     Cluster:
@@ -459,7 +480,7 @@ components:
         serial: { type: integer, format: int64, description: That of the entitlement that the cluster had at its last report }
         versions: { type: string }
         engine_versions: { type: string }
-        flags: { type: array, items: { type: string, examples: [fork, clone, unbilled, set back, still reports, needs upgrade] } }
+        flags: { type: array, items: { type: string, examples: [fork, clone, unbilled, set back, still reports, needs upgrade, recovered] } }
         left_days: { type: integer, format: int64, description: For how long it grants without contact. Only within an installation }
         backup_sets: { type: array, items: { $ref: "#/components/schemas/BackupUse" }, description: Only for a single cluster }
         holders: { type: array, items: { $ref: "#/components/schemas/Holder" }, description: Only for a single cluster }

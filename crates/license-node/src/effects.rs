@@ -9,10 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use leasehold_types::entitlement::{Date, LicenseSet, SetKind};
-use leasehold_types::names::FeatureId;
+use leasehold_types::names::{FeatureId, SetName};
 
 use crate::calendar::{add_days, days_between};
-use crate::issuer::{are_related, order_name};
+use crate::issuer::order_name;
+use crate::text::join;
+use crate::unit_calendar::{FeatureKey, UnitCalendar, keys_of};
 use crate::written_sets::AutonomySeconds;
 
 /// A gain or loss of units of one feature, on the days `from` to `to` (both inclusive).
@@ -59,26 +61,14 @@ pub(crate) fn unit_changes(
     sets_after: &[LicenseSet],
     today: Date,
 ) -> Vec<UnitChange> {
-    let all_sets = || sets_before.iter().chain(sets_after);
-    let [units_before, units_after] = [sets_before, sets_after].map(UnitIndex::new);
-    let features: BTreeSet<_> =
-        units_before.0.keys().chain(units_after.0.keys()).copied().collect();
-    // Units only change on the first day of a set, or on the day after its last day.
-    let boundaries = all_sets().flat_map(|set| [Some(set.starts), add_days(set.contract_end, 1)]);
-    let future_boundaries: BTreeSet<Date> =
-        boundaries.flatten().filter(|day| *day > today).collect();
-    let period_starts: Vec<Date> = std::iter::once(today).chain(future_boundaries).collect();
-
+    let [old, new] = [sets_before, sets_after].map(UnitCalendar::new);
     let mut changes: Vec<UnitChange> = Vec::new();
-    for (kind, feature) in features {
-        for (index, from) in period_starts.iter().copied().enumerate() {
-            let before = units_before.on_day(kind, feature, from);
-            let after = units_after.on_day(kind, feature, from);
+    for key @ (kind, feature) in BTreeSet::from_iter(old.features().chain(new.features())) {
+        for (from, to) in old.periods(&new, key, today) {
+            let [before, after] = [&old, &new].map(|calendar| calendar.units(key, from));
             if before == after {
                 continue;
             }
-            let next_start = period_starts.get(index + 1);
-            let to = next_start.and_then(|next| add_days(*next, -1)).unwrap_or(from);
             if let Some(previous) = changes.last_mut()
                 && (previous.kind, &previous.feature) == (kind, feature)
                 && (previous.before, previous.after) == (before, after)
@@ -95,78 +85,133 @@ pub(crate) fn unit_changes(
     changes
 }
 
-/// Returns one line for each thing that the customer loses at a renewal: units, or the days between
-/// the two terms. [`unit_changes`] shows only gains there, because nothing was sold for those days.
+/// Returns one line for each feature of which newer engines lose units, because maintenance ends earlier.
+pub(crate) fn maintenance_losses(
+    before: &[LicenseSet],
+    after: &[LicenseSet],
+    today: Date,
+) -> Vec<String> {
+    let [old, new] = [before, after].map(UnitCalendar::new);
+    let first_loss = |key @ (kind, feature)| {
+        let ends: BTreeSet<Date> =
+            new.terms(key).iter().map(|(set, _)| set.maintenance_until).collect();
+        old.periods(&new, key, today).into_iter().find_map(|(from, to)| {
+            ends.range(..to).find_map(|last_build| {
+                let built = add_days(*last_build, 1)?;
+                let [before, after] =
+                    [&old, &new].map(|calendar| calendar.maintained_units(key, from, built));
+                (after < before.min(new.units(key, from))).then(|| {
+                    let change = UnitChange {
+                        kind,
+                        feature: FeatureId::clone(feature),
+                        before,
+                        after,
+                        from: from.max(built),
+                        to,
+                    };
+                    format!("{change}, for engines built after {last_build}")
+                })
+            })
+        })
+    };
+    old.features().filter_map(first_loss).collect()
+}
+
+/// Returns one line for each thing that the customer loses from one term to the next, and did not before the order:
+/// units, or the days between. [`unit_changes`] can't show that, because nothing more was sold for those days.
 pub(crate) fn renewal_losses(
     before: &[LicenseSet],
     after: &[LicenseSet],
     today: Date,
 ) -> Vec<String> {
-    let [units_before, units_after] = [before, after].map(UnitIndex::new);
+    let [old, new] = [before, after].map(UnitCalendar::new);
+    let agreed = renewal_steps(&old, &old, today);
     let mut lines = BTreeSet::new();
-    for renewal in after.iter().filter(|set| !before.contains(set)) {
-        let first_day = renewal.starts.max(today);
-        let is_running = |old: &LicenseSet| {
-            old.name == renewal.name && (old.starts..=old.contract_end).contains(&today)
-        };
-        if before.iter().any(is_running) {
-            continue;
+    for (seam @ (name, key), step) in renewal_steps(&old, &new, today) {
+        let RenewalStep { last_day, change, lost_units, gap_days } = step;
+        let agreed = agreed.get(&seam);
+        let is_listed = old.units(key, change.from) >= change.before;
+        if lost_units > agreed.map_or(0, |step| step.lost_units) && !is_listed {
+            lines.insert(format!("{change}, compared with {last_day}"));
         }
-        // The order may have replaced a set that has ended, so those are taken from `before`.
-        let ended =
-            before.iter().filter(|set| set.contract_end < today).map(|set| (set, &units_before));
-        let open =
-            after.iter().filter(|set| set.contract_end >= today).map(|set| (set, &units_after));
-        let previous = ended
-            .chain(open)
-            .filter(|(set, _)| set.contract_end < first_day && are_related(set, renewal))
-            .max_by_key(|(set, _)| (order_name(set) == order_name(renewal), set.contract_end));
-        let Some((previous, previous_units)) = previous else { continue };
-        let LicenseSet { name, kind, contract_end: last_day, .. } = previous;
-        for feature in previous.features.iter().map(|line| &line.feature) {
-            let change = UnitChange {
-                kind: *kind,
-                feature: feature.clone(),
-                before: previous_units.on_day(*kind, feature, *last_day),
-                after: units_after.on_day(*kind, feature, first_day),
-                from: first_day,
-                to: renewal.contract_end,
-            };
-            let is_listed = units_before.on_day(*kind, feature, first_day) >= change.before;
-            if change.is_loss() && !is_listed {
-                lines.insert(format!("{change}, compared with {last_day}"));
-            }
-        }
-        if *last_day >= today && days_between(*last_day, first_day) > 1 {
+        if gap_days > agreed.map_or(0, |step| step.gap_days) {
             lines.insert(format!(
-                "gap    {name} ends on {last_day}, and its renewal starts on {first_day}"
+                "gap    {name} ends on {last_day}, and its renewal starts on {}",
+                change.from
             ));
         }
     }
     lines.into_iter().collect()
 }
 
-/// The sets that have each feature, with their units. Losses are computed under the write lock,
-/// which a scan of all sets for each feature and period would hold for too long.
-struct UnitIndex<'a>(BTreeMap<(SetKind, &'a FeatureId), Vec<(&'a LicenseSet, u64)>>);
+/// What happens to a feature between the last day of a term and the first day of the next.
+struct RenewalStep {
+    last_day: Date,
+    change: UnitChange,
+    /// Leaves out the units of other sets that end, too.
+    lost_units: u64,
+    gap_days: i64,
+}
 
-impl<'a> UnitIndex<'a> {
-    fn new(sets: &'a [LicenseSet]) -> Self {
-        let mut index = BTreeMap::<_, Vec<_>>::new();
-        for set in sets {
-            for line in &set.features {
-                index.entry((set.kind, &line.feature)).or_default().push((set, line.units));
-            }
+/// The steps of the calendar `new`, by the earlier term and the feature. An order may replace a term that is over,
+/// so the past is that of `old`.
+fn renewal_steps<'a>(
+    old: &UnitCalendar<'a>,
+    new: &UnitCalendar<'a>,
+    today: Date,
+) -> BTreeMap<(&'a SetName, FeatureKey<'a>), RenewalStep> {
+    let open = || new.sets.iter().filter(|set| set.contract_end >= today);
+    let mut steps = BTreeMap::new();
+    for next in open() {
+        let from = next.starts.max(today);
+        let ended = old.sets.iter().filter(|set| set.contract_end < today);
+        let earlier =
+            ended.chain(open()).filter(|set| set.kind == next.kind && set.contract_end < from);
+        let same_contract = earlier
+            .clone()
+            .filter(|set| order_name(set) == order_name(next))
+            .max_by_key(|set| set.contract_end);
+        let next_units: BTreeMap<_, _> =
+            next.features.iter().map(|line| (&line.feature, line.units)).collect();
+        // A set with another name is the next term if a feature has no other units in between.
+        let is_continued = |set: &&'a LicenseSet| {
+            let stands_alone = |key| {
+                new.terms(key).iter().all(|(other, _)| {
+                    other.name == next.name
+                        || other.contract_end <= set.contract_end
+                        || other.starts > from
+                })
+            };
+            days_between(set.contract_end, today) <= 1
+                && keys_of(set).any(|key| next_units.contains_key(key.1) && stands_alone(key))
+        };
+        let Some(term) = same_contract
+            .or_else(|| earlier.filter(is_continued).max_by_key(|set| set.contract_end))
+        else {
+            continue;
+        };
+        let last_day = term.contract_end;
+        for (key @ (kind, feature), line) in keys_of(term).zip(&term.features) {
+            let before = if last_day < today { old } else { new }.units(key, last_day);
+            let after = new.units(key, from);
+            let own_loss = line.units.saturating_sub(next_units.get(feature).copied().unwrap_or(0));
+            let step = RenewalStep {
+                last_day,
+                change: UnitChange {
+                    kind,
+                    feature: feature.clone(),
+                    before,
+                    after,
+                    from,
+                    to: next.contract_end,
+                },
+                lost_units: own_loss.min(before.saturating_sub(after)),
+                gap_days: if last_day < today { 0 } else { days_between(last_day, from) - 1 },
+            };
+            steps.insert((&term.name, key), step);
         }
-        Self(index)
     }
-
-    /// Sums the units of a feature over all sets of this kind that are in force on `day`.
-    fn on_day(&self, kind: SetKind, feature: &'a FeatureId, day: Date) -> u64 {
-        let sets = self.0.get(&(kind, feature)).into_iter().flatten();
-        let in_force = sets.filter(|(set, _)| set.starts <= day && day <= set.contract_end);
-        in_force.map(|(_, units)| units).sum()
-    }
+    steps
 }
 
 /// Returns one line for each change, other than units, of a set that the order changes or
@@ -213,7 +258,7 @@ pub(crate) fn describe_other_changes(before: &[LicenseSet], after: &[LicenseSet]
 
 /// Returns the ordered features that no customer has yet, each with the closest names among
 /// `existing_features`. If a name is close, the new feature is probably a typo.
-pub(crate) fn new_features(
+fn new_features(
     existing_features: &BTreeSet<FeatureId>,
     ordered_sets: &[LicenseSet],
 ) -> Vec<(FeatureId, Vec<FeatureId>)> {
@@ -227,6 +272,25 @@ pub(crate) fn new_features(
         .iter()
         .map(|&feature| (feature.clone(), hints.next().unwrap_or_default()))
         .collect()
+}
+
+/// Names the ordered features that no customer has yet, and likely typos among them.
+pub(crate) fn describe_new_features(
+    existing: &BTreeSet<FeatureId>,
+    ordered: &[LicenseSet],
+) -> Vec<String> {
+    let (likely_typos, new): (Vec<_>, Vec<_>) =
+        new_features(existing, ordered).into_iter().partition(|(_, similar)| !similar.is_empty());
+    let typos = likely_typos.iter().map(|(feature, similar)| {
+        format!("no customer has the feature {feature} yet. Similar: {}", join(similar))
+    });
+    let others = (!new.is_empty()).then(|| {
+        format!(
+            "features that no customer has yet: {}",
+            join(new.iter().map(|(feature, _)| feature))
+        )
+    });
+    typos.chain(others).collect()
 }
 
 /// Further new features are listed without similar names. To compare 1,000 new features with 1,000
@@ -338,6 +402,103 @@ pub(crate) mod tests {
         assert!(losses("2026-12-01", "2027-01-01", more).is_empty());
         let gap = "gap    all ends on 2026-12-31, and its renewal starts on 2027-01-04";
         assert_eq!(losses("2026-12-01", "2027-01-04", more), [gap]);
+    }
+
+    #[test]
+    fn only_what_an_order_newly_takes_away_at_a_renewal_is_a_loss() {
+        let (this_year, today) = (("2026-01-01", "2026-12-31"), "2026-09-01".parse().unwrap());
+        let before = [
+            license_set("trial", ("2026-06-01", "2026-06-30"), &[("asr", 10), ("tts", 10)]),
+            license_set("all", this_year, &[("asr", 200), ("cpa", 5)]),
+            license_set(
+                "all-2027-01-01",
+                ("2027-01-01", "9999-12-31"),
+                &[("asr", 150), ("cpa", 5)],
+            ),
+        ];
+        let more = OrderChange::Units {
+            set: "all".parse().unwrap(),
+            feature: "asr".parse().unwrap(),
+            delta: 5,
+        };
+        let put = |name, features| OrderChange::Put(license_set(name, this_year, features));
+        for (change, expected) in [
+            (more, ""),
+            (put("extra", &[("asr", 50)][..]), ""),
+            (
+                put("all", &[("asr", 200), ("cpa", 5), ("tts", 9)]),
+                "loses  tts: 9 → 0 units, 2027-01-01 to 9999-12-31, compared with 2026-12-31",
+            ),
+        ] {
+            let after = apply_order(&before, &[change], today).unwrap();
+            assert_eq!(renewal_losses(&before, &after, today).concat(), expected);
+        }
+        assert!(unit_changes(&[], &before, today)[1].to_string().ends_with("to 9999-12-31"));
+    }
+
+    #[test]
+    fn the_effects_of_random_orders_equal_a_count_day_by_day() {
+        const DAYS: i64 = 24;
+        let days = Vec::from_iter(
+            (0..DAYS).filter_map(|day| add_days("2026-01-01".parse().unwrap(), day)),
+        );
+        let today = days[5];
+        let count = |sets: &[LicenseSet], day: Date, built: Date| -> u64 {
+            let usable = sets.iter().filter(|set| {
+                set.starts <= day && day <= set.contract_end && built <= set.maintenance_until
+            });
+            usable.map(|set| set.features[0].units).sum()
+        };
+        let mut before = Vec::new();
+        let mut shortened = 0;
+        for seed in 0..1_000_u32 {
+            let dice = <sha2::Sha256 as sha2::Digest>::digest(seed.to_be_bytes());
+            let [one, other, maintenance_until] =
+                [0, 1, 2].map(|die| days[usize::from(dice[die]) % days.len()]);
+            let set = license_set(
+                ["a", "b", "c"][usize::from(dice[3]) % 3],
+                ("2026-01-01", "2026-01-01"),
+                &[("cpa", u64::from(dice[4] % 4) + 1)],
+            );
+            let change = match dice[5] % 5 {
+                0 => OrderChange::Remove(set.name),
+                1 => OrderChange::Renew {
+                    set: set.name,
+                    contract_end: None,
+                    maintenance_until: Some(maintenance_until),
+                },
+                _ => OrderChange::Put(LicenseSet {
+                    starts: one.min(other),
+                    contract_end: one.max(other),
+                    maintenance_until,
+                    ..set
+                }),
+            };
+            let Ok(after) = apply_order(&before, &[change], today) else { continue };
+            let changes = unit_changes(&before, &after, today);
+            let mut engine_loses = false;
+            for (index, day) in days.iter().copied().enumerate().filter(|(_, day)| *day >= today) {
+                let units = (count(&before, day, days[0]), count(&after, day, days[0]));
+                let listed = changes.iter().find(|change| (change.from..=change.to).contains(&day));
+                assert_eq!(
+                    listed.map(|change| (change.before, change.after)),
+                    (units.0 != units.1).then_some(units),
+                    "seed {seed}"
+                );
+                engine_loses |= days[..=index].iter().any(|built| {
+                    count(&after, day, *built) < count(&before, day, *built).min(units.1)
+                });
+            }
+            assert_eq!(
+                !maintenance_losses(&before, &after, today).is_empty(),
+                engine_loses,
+                "seed {seed}"
+            );
+            assert_eq!(renewal_losses(&after, &after, today), [""; 0], "seed {seed}");
+            shortened += u32::from(engine_loses);
+            before = after;
+        }
+        assert!(shortened > 50, "{shortened}");
     }
 
     #[test]

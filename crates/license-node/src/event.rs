@@ -28,6 +28,10 @@ impl<T: fmt::Display> fmt::Display for AsText<T> {
 
 type Cluster = AsText<ClusterId>;
 
+const FAILOVER_SUMMARY: &str = "PostgreSQL has a new timeline, as after a failover, so the last changes may \
+    be lost: check recent orders, revoked tokens, removed people and closed statements, and replace \
+    unused activation codes";
+
 /// An event for the audit trail. It needs no action.
 #[derive(Clone, Debug, Serialize)]
 #[serde(tag = "kind", content = "details", rename_all = "snake_case")]
@@ -35,6 +39,7 @@ pub(crate) enum Activity {
     CustomerSaved { customer: String },
     CustomerRenamed { from: String, to: String },
     InstallationAdded { name: String, legacy: Option<String> },
+    InstallationChanged { from_customer: String, from_name: String, customer: String, name: String },
     OrderPlaced { reference: String, serial: u64 },
     EntitlementExported { serial: u64 },
     ClusterCertified { cluster: AsText<ClusterId>, proof_key: String },
@@ -67,6 +72,9 @@ pub(crate) enum Notice {
     Silent { cluster: Cluster, silent_days: i64, left_days: i64 },
     LicensesStop { cluster: Cluster, left_days: i64, retired: bool },
     ContractEnds { sets: Vec<SetName>, last_day: Date },
+    MaintenanceEnds { sets: Vec<SetName>, last_day: Date },
+    UsageInFuture { cluster: Cluster, day: Date },
+    DatabaseFailedOver {},
     CodeRefused { cluster: Cluster, reason: CodeRefusal },
     SpareCodeUsed { cluster: Cluster },
     ClusterReplaced { cluster: Cluster, by: Cluster },
@@ -97,6 +105,8 @@ pub(crate) enum ClusterFlag {
     RetiredButReporting,
     /// The cluster lacks the parser for its newest entitlement.
     NeedsUpgrade,
+    /// Lost orders came back without their references, so a repeat of one would look new.
+    OrdersRecovered,
 }
 
 /// An [`Activity`] or a [`Notice`]. `Display` gives its summary.
@@ -113,13 +123,14 @@ impl Event for Notice {
 }
 
 impl ClusterFlag {
-    const ALL: [Self; 6] = [
+    const ALL: [Self; 7] = [
         Self::Fork,
         Self::Clone,
         Self::Unbilled,
         Self::DatabaseRolledBack,
         Self::RetiredButReporting,
         Self::NeedsUpgrade,
+        Self::OrdersRecovered,
     ];
 
     /// The name under which the flag is stored and shown.
@@ -131,6 +142,7 @@ impl ClusterFlag {
             Self::DatabaseRolledBack => "set back",
             Self::RetiredButReporting => "still reports",
             Self::NeedsUpgrade => "needs upgrade",
+            Self::OrdersRecovered => "recovered",
         }
     }
 
@@ -151,6 +163,10 @@ impl ClusterFlag {
             Self::NeedsUpgrade => {
                 "is too old for an unlimited autonomy, so it rejects its entitlement: ask the \
                  customer to upgrade to Leasehold 0.4, or order the sets without that autonomy"
+            }
+            Self::OrdersRecovered => {
+                "has brought back lost orders without their references, so orders for more or fewer units \
+                 wait: make sure that no system repeats those orders, and run `cluster reconcile`"
             }
             Self::RetiredButReporting => {
                 "is retired but still reports, and will stop granting: ask whether it is production"
@@ -175,6 +191,13 @@ impl fmt::Display for Activity {
             Self::InstallationAdded { name, legacy } => {
                 let legacy = if legacy.is_some() { "legacy " } else { "" };
                 format!("added {legacy}installation {}", quoted(name))
+            }
+            Self::InstallationChanged { from_customer, from_name, customer, name } => {
+                let [from_customer, from_name, customer, name] =
+                    [from_customer, from_name, customer, name].map(|text| quoted(text));
+                format!(
+                    "changed installation {from_name} of {from_customer} to {name} of {customer}"
+                )
             }
             Self::OrderPlaced { reference, serial } => {
                 format!("placed order {}: entitlement {serial}", quoted(reference))
@@ -257,8 +280,21 @@ impl fmt::Display for Notice {
             Self::ClusterReplaced { cluster, by } => {
                 format!("cluster {by} has replaced cluster {cluster}, which is retired")
             }
-            Self::TokenExpires { name, expires_at } => format!("token {} expires at {expires_at}: add a new one, give it to its system, and revoke this one", quoted(name)),
-Self::FlagRaised { cluster, flag } => format!("cluster {cluster} {}", flag.meaning()),
+            Self::TokenExpires { name, expires_at } => format!(
+                "token {} expires at {expires_at}: add a new one, give it to its system, and revoke \
+                 this one",
+                quoted(name)
+            ),
+            Self::MaintenanceEnds { sets, last_day } => format!(
+                "maintenance of {} ends on {last_day}: engines that are built later can't use it",
+                join(sets)
+            ),
+            Self::UsageInFuture { cluster, day } => format!(
+                "cluster {cluster} has reported usage for {day}, which the next statement bills as \
+                 `earlier`: ask the customer to check the clocks"
+            ),
+            Self::DatabaseFailedOver {} => FAILOVER_SUMMARY.to_owned(),
+            Self::FlagRaised { cluster, flag } => format!("cluster {cluster} {}", flag.meaning()),
         })
     }
 }

@@ -26,8 +26,6 @@
 //! Any order from 2027-03-03 on also drops the old set `main`, which by then has been expired for
 //! more than [`REPLACED_SET_RETENTION_DAYS`] (30).
 
-use std::collections::BTreeSet;
-
 use anyhow::{bail, ensure};
 use leasehold_types::entitlement::{Date, LicenseSet};
 use leasehold_types::limits::{NAME_BYTES_MAX, SETS_MAX};
@@ -55,11 +53,17 @@ pub(crate) enum OrderChange {
     /// Changes when the contract and the maintenance of a set end. A date that is `None` stays as
     /// it is.
     Renew { set: SetName, contract_end: Option<Date>, maintenance_until: Option<Date> },
+    /// Takes back the order with this reference: see [`crate::undo`].
+    Undo(String),
+    /// The customer leaves: removes all sets.
+    End,
 }
 
 /// How many days an expired set is retained after a successor has replaced it. The licenses are for
 /// phone calls, and calls that got their units from the old set may still be running.
 const REPLACED_SET_RETENTION_DAYS: u64 = 30;
+/// The same for a set without a successor, such as a trial. Until then, it can be renewed.
+const ENDED_SET_RETENTION_DAYS: u64 = 90;
 
 /// Two terms that share at most this many days follow each other.
 pub(crate) const RENEWAL_OVERLAP_DAYS_MAX: i64 = 31;
@@ -82,7 +86,10 @@ pub(crate) fn apply_order(
     let is_obsolete = |old: &LicenseSet| {
         let days_since_end =
             today.days_since_epoch().saturating_sub(old.contract_end.days_since_epoch());
-        days_since_end > REPLACED_SET_RETENTION_DAYS && has_successor(old)
+        let has_lapsed = days_since_end > ENDED_SET_RETENTION_DAYS
+            && before.contains(old)
+            && before.iter().any(|set| set.contract_end >= today);
+        has_lapsed || (days_since_end > REPLACED_SET_RETENTION_DAYS && has_successor(old))
     };
     Ok(sets.iter().filter(|set| !is_obsolete(set)).cloned().collect())
 }
@@ -127,7 +134,8 @@ fn apply_change(
     today: Date,
 ) -> anyhow::Result<()> {
     match change {
-        OrderChange::Put(_) => {}
+        OrderChange::Put(_) | OrderChange::Undo(_) => {}
+        OrderChange::End => sets.clear(),
         OrderChange::Remove(name) => {
             // Fails if there is no such set.
             find_sets(sets, name, "remove")?;
@@ -241,16 +249,6 @@ fn add_successor(sets: &mut Vec<LicenseSet>, ordered: &LicenseSet) {
 pub(crate) fn order_name(set: &LicenseSet) -> SetName {
     let plain = set.name.as_str().strip_suffix(&format!("-{}", set.starts));
     plain.and_then(|name| name.parse().ok()).unwrap_or_else(|| set.name.clone())
-}
-
-/// Whether one of two sets could renew the other: by their names, or by a feature in both.
-pub(crate) fn are_related(one: &LicenseSet, other: &LicenseSet) -> bool {
-    let shares_feature = || {
-        let features: BTreeSet<_> = one.features.iter().map(|line| &line.feature).collect();
-        other.features.iter().any(|line| features.contains(&line.feature))
-    };
-    one.kind == other.kind
-        && (order_name(one) == order_name(other) || (one.home == other.home && shares_feature()))
 }
 
 /// Whether `name` in an order refers to this set: the set has that name, or is a successor of it.

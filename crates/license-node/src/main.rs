@@ -44,6 +44,8 @@ mod statement_csv;
 mod store;
 mod system_roots;
 mod text;
+mod undo;
+mod unit_calendar;
 mod vault;
 mod written_sets;
 

@@ -38,6 +38,15 @@ impl Calendar {
         TimeZone::get(time_zone).ok().map(Self)
     }
 
+    /// When a day of a contract, which is in UTC, ends in this zone. `None`: at midnight.
+    #[must_use]
+    pub fn describe_end_of(&self, day: Date) -> Option<String> {
+        let end =
+            Timestamp::from_second((day.days_since_epoch() + 1).cast_signed() * 86_400).ok()?;
+        let end = end.to_zoned_datetime(self.0.clone());
+        (!end.offset().is_zero()).then(|| end.strftime("%H:%M %Z on %F").to_string())
+    }
+
     /// The name of the time zone.
     pub(crate) fn time_zone_name(&self) -> &str {
         self.0.iana_name().unwrap_or("UTC")

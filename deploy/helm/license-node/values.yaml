@@ -58,7 +58,9 @@ behindProxy: []
 #
 #   eventCommand: |
 #     [ "$EVENT_NOTICE" = true ] || exit 0
-#     curl -fsS "$WEBHOOK" --json @- -H "Idempotency-Key: $EVENT_KEY"
+#     status=$(curl -sS "$WEBHOOK" --data-binary @- -H 'Content-Type: application/json' \
+#       -H "Idempotency-Key: $EVENT_KEY" -o /dev/null -w '%{http_code}')
+#     [ "${status%??}" = 2 ]
 eventCommand: ""
 # A Secret whose keys become environment variables, such as WEBHOOK or PGPASSWORD.
 extraEnvSecret: ""

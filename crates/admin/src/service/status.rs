@@ -26,6 +26,7 @@ use leasehold_core::usage::history::CallerHealth;
 use leasehold_node::actors::history::cluster_time_s;
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::actors::time_of_day_ms;
+use leasehold_node::calendar::Calendar;
 use leasehold_node::certificates::Certificates;
 use leasehold_node::dependencies::DependencyFailures;
 use leasehold_node::formation::Formation;
@@ -52,6 +53,7 @@ const MAX_COMMIT_MS: u64 = 500;
 pub(crate) struct StatusSources {
     node: NodeId,
     purpose: Purpose,
+    calendar: Calendar,
     now: Moment,
     /// This node's time of day, as Unix time.
     wall_ms: i64,
@@ -106,6 +108,7 @@ impl StatusSources {
         Self {
             node,
             purpose,
+            calendar: context.calendar.clone(),
             now,
             wall_ms: clock.wall_ms(),
             leader,
@@ -155,6 +158,7 @@ impl StatusSources {
         Self {
             node,
             purpose: Purpose::Production,
+            calendar: Calendar::default(),
             now,
             wall_ms: 0,
             leader,
@@ -294,7 +298,7 @@ fn collect_warnings(
     sealed
         .into_iter()
         .chain(recovery::warnings(replica, sources.now))
-        .chain(warnings::collect(ledger, sources.node, certificates))
+        .chain(warnings::collect(ledger, sources.node, certificates, &sources.calendar))
         .chain(rehearsal)
         .chain(member_warnings::collect(ledger, &sources.raft))
         .chain(

@@ -21,6 +21,7 @@ use leasehold_core::ledger::command::OperatorOrder;
 use leasehold_core::ledger::event::OperatorOverride;
 use leasehold_core::ledger::{ExpiryKind, Ledger, OverrideTarget, SetState};
 use leasehold_node::address_check::address_advice;
+use leasehold_node::calendar::Calendar;
 use leasehold_node::certificates::Certificates;
 use leasehold_node::dependencies::{self, DependencyFailures};
 use leasehold_node::peers::NodeReports;
@@ -88,11 +89,14 @@ pub(crate) fn collect(
     ledger: &Ledger,
     local_node: NodeId,
     certificates: &Certificates,
+    calendar: &Calendar,
 ) -> Vec<Warning> {
     let mut warnings = Vec::new();
     if let (Some(today), Some(installed)) = (ledger.today(), ledger.installed_entitlement()) {
         let shortfalls = shortfalls(&installed.entitlement.sets, today, EXPIRY_WARNING_DAYS);
-        warnings.extend(shortfalls.iter().map(|shortfall| shortfall_warning(shortfall, today)));
+        warnings.extend(
+            shortfalls.iter().map(|shortfall| shortfall_warning(shortfall, today, calendar)),
+        );
         let unplaced = unplaced_successors(ledger, today).into_iter();
         warnings.extend(unplaced.map(|text| Warning::new(WarningKind::SetNotPlaced, text)));
     }
@@ -235,12 +239,17 @@ pub(crate) fn missing_units(sets: &[LicenseSet], today: Date) -> Vec<String> {
     shortfalls.map(|shortfall| describe_shortfall(&shortfall, today)).collect()
 }
 
-fn shortfall_warning(shortfall: &Shortfall, today: Date) -> Warning {
+fn shortfall_warning(shortfall: &Shortfall, today: Date, calendar: &Calendar) -> Warning {
     let kind = match shortfall.term {
         ExpiryKind::Contract => WarningKind::Contract,
         ExpiryKind::Maintenance => WarningKind::Maintenance,
     };
-    Warning::new(kind, describe_shortfall(shortfall, today)).critical_if(shortfall.last_day < today)
+    let mut text = describe_shortfall(shortfall, today);
+    if kind == WarningKind::Contract {
+        text += ". Its last day ends at ";
+        text += calendar.describe_end_of(shortfall.last_day).as_deref().unwrap_or("midnight UTC");
+    }
+    Warning::new(kind, text).critical_if(shortfall.last_day < today)
 }
 
 fn describe_shortfall(shortfall: &Shortfall, today: Date) -> String {
@@ -431,7 +440,8 @@ mod tests {
             let mut ledger = cluster_ledger(&["east"]);
             let set = production_set("main", "2026-01-01", last_day, 5);
             apply(&mut ledger, &install_command(1, vec![set]));
-            let Warning(first) = &collect(&ledger, NodeId(1), &Certificates::default())[0];
+            let Warning(first) =
+                &collect(&ledger, NodeId(1), &Certificates::default(), &Calendar::default())[0];
             assert_eq!((first.kind(), first.severity()), (WarningKind::Contract, severity));
         }
     }

@@ -48,8 +48,8 @@ pub fn units_on(sets: &[LicenseSet], day: Date, term: ExpiryKind) -> BTreeMap<Ki
 
 /// The shortfalls that exist `today`, followed by those that begin within the next `days`. Each
 /// missing unit is in one shortfall only. A term that ended more than `days` ago is no longer
-/// reported, with one exception: an ended contract is reported for as long as the feature has no
-/// units at all.
+/// reported, with one exception: an ended contract is reported for as long as no production set is in
+/// force. Beside a running contract, it was a trial or an add-on.
 ///
 /// For example, `days` is 30, and a contract for 200 units ends on December 31. If a contract for
 /// 150 units follows it, a shortfall of 50 is reported from December 1 to January 30. If none
@@ -75,6 +75,9 @@ pub fn shortfalls(sets: &[LicenseSet], today: Date, days: u64) -> Vec<Shortfall>
     let future_comparisons =
         near_future.filter_map(|(end, term)| Some((end, term, next_day(end)?)));
 
+    let has_contract = sets.iter().any(|set| {
+        set.kind == SetKind::Production && (set.starts..=set.contract_end).contains(&today)
+    });
     // The units that earlier shortfalls already report as missing on `reported_day`. Comparisons
     // with the same `later_day` are adjacent, and could find the same missing units. So the sum
     // is kept until `later_day` changes.
@@ -93,7 +96,8 @@ pub fn shortfalls(sets: &[LicenseSet], today: Date, days: u64) -> Vec<Shortfall>
             let remaining = units_after.get(&feature).copied().unwrap_or(0);
             let reported = reported_units.entry(feature.clone()).or_default();
             let missing_units = units.saturating_sub(remaining).saturating_sub(*reported);
-            let is_gone = term == ExpiryKind::Contract && remaining == 0 && last_day < today;
+            let is_gone =
+                term == ExpiryKind::Contract && remaining == 0 && last_day < today && !has_contract;
             if missing_units > 0 && (is_near_today(last_day) || is_gone) {
                 *reported += missing_units;
                 missing.insert(feature, (missing_units, units));
@@ -155,6 +159,18 @@ mod tests {
         assert_eq!(missing(&renewed, "2027-03-01"), [], "a smaller contract is normal then");
         let next = [("2027-12-31".to_owned(), 150, 150)];
         assert_eq!(missing(&renewed, "2027-12-20"), next);
+    }
+
+    #[test]
+    fn a_trial_that_was_not_bought_is_forgotten() {
+        let sets = [
+            production_set("main", &[("tts.emma", 200)]),
+            between("2026-01-01", "2026-01-31", production_set("trial", &[("cpa", 5)])),
+        ];
+        assert_eq!(
+            [missing(&sets, "2026-02-10").len(), missing(&sets, "2026-05-10").len()],
+            [1, 0]
+        );
     }
 
     #[test]

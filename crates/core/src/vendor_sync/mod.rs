@@ -20,6 +20,7 @@
 //! vendor sync reads the ledger and continues from there.
 
 pub mod message;
+mod renewals;
 #[cfg(test)]
 mod tests;
 
@@ -418,7 +419,7 @@ fn needs_immediate_report(vendor_state: &VendorState, ledger: &Ledger) -> bool {
     is_enrolling || vendor_state.exchange_requested_at().is_some() || ledger.has_report_backlog()
 }
 
-/// Whether the daily report is due.
+/// Whether the daily report is due, or one that looks for a renewal.
 fn is_report_due(vendor_state: &VendorState, ledger: &Ledger) -> bool {
     let Some(last_reply_ms) = vendor_state.last_reply_ms() else { return true };
     let cluster = ledger.bootstrap_config().map(|config| config.cluster).unwrap_or_default();
@@ -426,9 +427,13 @@ fn is_report_due(vendor_state: &VendorState, ledger: &Ledger) -> bool {
     // leader computes the same time.
     let last_seq = vendor_state.last_seq().to_be_bytes();
     let hash = Sha256::new().chain_update(cluster.0).chain_update(last_seq).finalize();
-    let jitter_ms = u64_from_bytes(&ReportSeed(hash.into())) % REPORT_JITTER_MS;
+    let random = u64_from_bytes(&ReportSeed(hash.into()));
+    let jitter_ms = random % REPORT_JITTER_MS;
     let interval_ms = scale_to_day_length(ledger, REPORT_INTERVAL_MS + jitter_ms);
-    ledger.clock_ms() >= last_reply_ms.saturating_add(interval_ms)
+    let silent_ms = ledger.clock_ms().saturating_sub(last_reply_ms);
+    let sets =
+        ledger.installed_entitlement().map_or(&[][..], |installed| &installed.entitlement.sets);
+    silent_ms >= interval_ms || renewals::is_check_due(sets, ledger.wall_ms(), silent_ms, random)
 }
 
 /// Shortens a duration for test clusters, whose days are shorter. The result is not shorter than

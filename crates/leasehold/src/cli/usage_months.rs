@@ -83,8 +83,16 @@ pub(super) async fn run(options: MonthsOptions, output: Output) -> Result<(), Fa
     let by_tenant = tenants.is_by_tenant();
     let tenant = tenants.tenant.unwrap_or_default();
     let request = v1::UsageByMonthRequest { from, to, tenant, by_tenant };
-    let months =
+    let mut months =
         MonthlyUsageOutput::from(target.call(target.tenant_usage().usage_by_month(request)).await?);
+    let this_month = now.strftime("%Y-%m").to_string();
+    if let Some(future) =
+        months.rows.iter().flat_map(|row| &row.month).find(|month| **month > this_month)
+    {
+        months.warnings.push(format!(
+            "the usage of {future} was dated by a wrong clock: the vendor bills it when it arrives"
+        ));
+    }
     if csv {
         months.warnings.iter().for_each(|warning| print_notice(warning));
         write_stdout(&months.csv(all_columns))?;

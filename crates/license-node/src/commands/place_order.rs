@@ -45,6 +45,12 @@ pub(crate) struct OrderOptions {
     /// Removes a set. May be repeated.
     #[arg(long, value_name = "SET")]
     remove: Vec<SetName>,
+    /// Takes back the earlier order with this reference.
+    #[arg(long, value_name = "REFERENCE")]
+    undo: Option<String>,
+    /// Ends the installation, for a customer who leaves: removes all sets, and voids all codes.
+    #[arg(long)]
+    end: bool,
     /// How many days the cluster may go without contact to the vendor, 60 or more.
     #[arg(long, value_name = "DAYS")]
     contact_days: Option<u32>,
@@ -121,6 +127,8 @@ impl OrderOptions {
     fn to_request(&self) -> anyhow::Result<OrderRequest> {
         let mut request = read_request(&self.reference, self.sets.as_deref(), self.contact_days)?;
         let changes = &mut request.changes;
+        changes.extend(self.undo.clone().map(OrderChange::Undo));
+        changes.extend(self.end.then_some(OrderChange::End));
         if !self.renew.is_empty() && self.contract_end.or(self.maintenance_until).is_none() {
             bail!("--renew moves dates: add --contract-end, --maintenance-until or both");
         }

@@ -17,6 +17,7 @@ use crate::calendar::timestamp;
 use crate::issuer::OrderChange;
 use crate::office::Office;
 use crate::store::codes::{CodeKind, DEFAULT_VALID_DAYS};
+use crate::store::sales::CustomerKey;
 use crate::text::{join, quoted};
 
 #[derive(Subcommand)]
@@ -61,6 +62,17 @@ pub(crate) enum InstallationCommand {
         /// The licenses that the legacy installation has, as for `order place --sets`.
         #[arg(long, value_name = "FILE", requires = "legacy")]
         sets: Option<PathBuf>,
+    },
+    /// Moves an installation to another customer, or renames it. Closed statements stay as they are.
+    Change {
+        /// The installation's number, as `license-node installation list` shows it.
+        installation: i64,
+        /// The new customer's name.
+        #[arg(long, value_name = "NAME", required_unless_present = "name")]
+        customer: Option<String>,
+        /// The installation's new name.
+        #[arg(long)]
+        name: Option<String>,
     },
     /// Answers a support call: what is wrong, what the customer has, and when the cluster reported.
     Show(ShowOptions),
@@ -111,10 +123,12 @@ pub(super) async fn run_customer_command(
         CustomerCommand::Keep { name, contact } => {
             let id = office.save_customer(name, contact).await?;
             writeln!(out, "customer {id}: {name}")?;
+            warn(office.duplicate_warning(name).await?)?;
         }
         CustomerCommand::Rename { from, to } => {
             office.rename_customer(from, to).await?;
             writeln!(out, "renamed {} to {}", quoted(from), quoted(to))?;
+            warn(office.duplicate_warning(to).await?)?;
         }
         CustomerCommand::List { json } => {
             let mut listing = Listing::new(&["customer", "contact"], *json, out);
@@ -136,8 +150,24 @@ pub(super) async fn run_installation_command(
         InstallationCommand::Add { customer, name, legacy, sets } => {
             let read = |reference| place_order::read_request(reference, sets.as_deref(), None);
             let legacy = legacy.as_deref().map(read).transpose()?;
+            warn(office.feature_warnings(legacy.as_ref()).await?)?;
             let id = office.add_installation(customer, name, legacy.as_ref()).await?;
             Ok(writeln!(out, "installation {id}")?)
+        }
+        InstallationCommand::Change { installation, customer, name } => {
+            let changed = office
+                .change_installation(
+                    *installation,
+                    customer.as_deref().map(CustomerKey::Name),
+                    name.as_deref(),
+                )
+                .await?;
+            Ok(writeln!(
+                out,
+                "installation {installation} is {} of {}",
+                quoted(&changed.name),
+                quoted(&changed.customer)
+            )?)
         }
         InstallationCommand::Show(options) => overview::show(office, options, out).await,
         InstallationCommand::List { legacy, json } => {
@@ -184,10 +214,16 @@ pub(super) async fn run_order_command(
     }
 }
 
+fn warn(warnings: impl IntoIterator<Item = String>) -> std::io::Result<()> {
+    warnings.into_iter().try_for_each(|text| writeln!(std::io::stderr(), "warning: {text}"))
+}
+
 /// Describes a change in a few words, for `order list`.
 fn describe_change(change: &OrderChange) -> String {
     match change {
         OrderChange::Put(set) => format!("set {} as given", set.name),
+        OrderChange::Undo(reference) => format!("undoes {reference}"),
+        OrderChange::End => "ends the installation".to_owned(),
         OrderChange::Remove(set) => format!("without set {set}"),
         OrderChange::Units { set, feature, delta } => format!("{delta:+} {feature} in {set}"),
         OrderChange::Renew { set, contract_end, maintenance_until } => {

@@ -7,10 +7,13 @@ use leasehold_types::names::ClusterId;
 use super::Office;
 use super::orders::{OrderRequest, store_order};
 use crate::calendar::today;
+use crate::effects::describe_new_features;
+use crate::issuer::apply_order;
 use crate::paging::{ListPage, PageRequest};
 use crate::rejection::{Rejecting as _, Rejection};
 use crate::store::clusters::{self, ClusterRecord};
 use crate::store::codes::{self, CodeKind};
+use crate::store::owners;
 use crate::store::sales::{
     self, Customer, CustomerFilter, CustomerKey, Installation, InstallationFilter,
 };
@@ -143,6 +146,55 @@ impl Office {
         let installation = sales::installation(&mut transaction, id).await?;
         transaction.commit().await?;
         Ok(installation)
+    }
+
+    /// Moves an installation to another customer, or renames it. What is `None` stays.
+    pub(crate) async fn change_installation(
+        &self,
+        id: i64,
+        customer: Option<CustomerKey<'_>>,
+        name: Option<&str>,
+    ) -> anyhow::Result<Installation> {
+        name.map_or(Ok(()), |name| check_name("the installation's name", name))
+            .rejecting("name")?;
+        let mut transaction = self.write().await?;
+        let old = sales::installation(&mut transaction, id).await?;
+        let customer =
+            sales::customer(&mut transaction, customer.unwrap_or(CustomerKey::Id(old.customer_id)))
+                .await?;
+        let name = name.unwrap_or(&old.name);
+        if customer.id != old.customer_id || name != old.name {
+            owners::change(&mut transaction, &old, &customer, name).await?;
+        }
+        let installation = sales::installation(&mut transaction, id).await?;
+        transaction.commit().await?;
+        Ok(installation)
+    }
+
+    /// Names the features of an order that no customer has yet. Call this before the order is stored.
+    pub(crate) async fn feature_warnings(
+        &self,
+        order: Option<&OrderRequest>,
+    ) -> anyhow::Result<Vec<String>> {
+        let Some(order) = order else { return Ok(Vec::new()) };
+        let sets = apply_order(&[], &order.changes, today()?).unwrap_or_default();
+        Ok(describe_new_features(&sales::features(&mut *self.store.read().await?).await?, &sets))
+    }
+
+    /// Warns of another customer whose name differs only in case, spaces or punctuation.
+    pub(crate) async fn duplicate_warning(&self, name: &str) -> anyhow::Result<Option<String>> {
+        fn letters(name: &str) -> impl Iterator<Item = char> {
+            name.chars().filter(|letter| letter.is_alphanumeric()).flat_map(char::to_lowercase)
+        }
+        let names = sales::customer_names(&mut *self.store.read().await?).await?;
+        let similar =
+            names.lines().find(|other| *other != name && letters(other).eq(letters(name)));
+        Ok(similar.map(|other| {
+            format!(
+                "another customer is called {}: if both are one, move the installations there",
+                quoted(other)
+            )
+        }))
     }
 
     pub(crate) async fn installation_page(

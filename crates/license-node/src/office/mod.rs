@@ -44,6 +44,7 @@ impl Office {
     }
 
     async fn write(&self) -> anyhow::Result<WriteTransaction> {
+        self.store.follow_timeline().await?;
         self.store.write(&self.actor).await
     }
 }

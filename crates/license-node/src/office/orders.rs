@@ -14,8 +14,10 @@ use sha2::{Digest as _, Sha256};
 
 use super::Office;
 use crate::calendar::today;
-use crate::effects::{describe_other_changes, new_features, renewal_losses, unit_changes};
-use crate::event::ClusterFlag;
+use crate::effects::{
+    describe_new_features, describe_other_changes, maintenance_losses, renewal_losses, unit_changes,
+};
+use crate::event::{AsText, ClusterFlag, Notice};
 use crate::issuer::{self, OrderChange};
 use crate::paging::{ListPage, PageRequest};
 use crate::rejection::RejectionKind::{Conflict, Invalid};
@@ -23,7 +25,8 @@ use crate::rejection::{Rejecting as _, Rejection};
 use crate::store::codes::{self, CodeKind, DEFAULT_VALID_DAYS};
 use crate::store::sales::{self, Installation, NewOrder, Order};
 use crate::store::{Connection, WriteTransaction, clusters, flags};
-use crate::text::{check_name, hex, join, quoted};
+use crate::text::{check_name, hex, quoted};
+use crate::undo::{SoldTerms, undo_order};
 
 pub(crate) struct OrderRequest {
     /// The vendor's own order number, which must be unique.
@@ -131,7 +134,12 @@ impl Office {
         }
         let (plan, serial) = store_order(&mut transaction, installation, request).await?;
         plan.check(conditions)?;
-        let delivery = arrange_delivery(&mut transaction, &plan.installation).await?;
+        let delivery = if request.changes == [OrderChange::End] {
+            codes::void_all(&mut transaction, installation).await?;
+            plan.installation.cluster.map_or(Delivery::Enrollment, Delivery::NextReport)
+        } else {
+            arrange_delivery(&mut transaction, &plan.installation).await?
+        };
         sales::set_delivery(&mut transaction, reference, delivery.to_parts()).await?;
         transaction.commit().await?;
         Ok(PlacedOrder { serial, delivery, is_repeat: false })
@@ -147,7 +155,10 @@ impl OrderRequest {
     fn check_repeats(&self, installation: i64, first: &Order) -> Result<(), Rejection> {
         let difference = if first.installation != installation {
             format!("for installation {}", first.installation)
-        } else if first.changes != self.changes || first.contact_days != self.contact_days {
+        } else if first.changes != self.changes
+            || (first.contact_days != self.contact_days
+                && !matches!(self.changes[..], [OrderChange::Undo(_)]))
+        {
             "with other content".to_owned()
         } else {
             return Ok(());
@@ -193,7 +204,10 @@ impl OrderRequest {
             OrderChange::Renew { .. } => {
                 matches!(error, InvalidEntitlement::EndBeforeStart { .. }).then_some("renew")
             }
-            OrderChange::Put(_) | OrderChange::Remove(_) => None,
+            OrderChange::Put(_)
+            | OrderChange::Remove(_)
+            | OrderChange::Undo(_)
+            | OrderChange::End => None,
         });
         field.unwrap_or("sets")
     }
@@ -228,13 +242,15 @@ pub(super) async fn store_order(
     request: &OrderRequest,
 ) -> anyhow::Result<(OrderPlan, u64)> {
     let plan = plan(transaction, installation, request).await?;
-    let order = NewOrder {
-        reference: &request.reference,
-        changes: &request.changes,
-        resulting_sets: &plan.after,
-        issued: plan.today,
-        contact_days: request.contact_days,
-    };
+    let order =
+        NewOrder {
+            reference: &request.reference,
+            changes: &request.changes,
+            resulting_sets: &plan.after,
+            issued: plan.today,
+            contact_days: request.contact_days.or(Some(plan.contact_days_after)
+                .filter(|days| *days != plan.installation.contact_days)),
+        };
     let serial = sales::place_order(transaction, &plan.installation, order).await?;
     Ok((plan, serial))
 }
@@ -256,13 +272,11 @@ async fn plan(
     // An entitlement needs a cluster id, so an id of zeros stands in until a cluster enrolls.
     let cluster = installation.cluster.unwrap_or_default();
     let current = sales::entitlement(connection, &installation, cluster).await?;
-    let next = Entitlement {
-        serial: current.serial + 1,
-        issued: today,
-        contact_days: request.contact_days.unwrap_or(current.contact_days),
-        sets: issuer::apply_order(&current.sets, &request.changes, today)?,
-        ..current
-    };
+    let terms = SoldTerms { sets: current.sets.clone(), contact_days: current.contact_days };
+    let SoldTerms { sets, contact_days } =
+        terms_after(connection, &installation, request, &terms).await?;
+    let next =
+        Entitlement { serial: current.serial + 1, issued: today, contact_days, sets, ..current };
     next.validate().map_err(|error| Invalid.of(request.field_of(&error), error.to_string()))?;
     check_cluster_reads(connection, &next).await?;
     // The size doesn't depend on the key.
@@ -279,6 +293,47 @@ async fn plan(
         after: next.sets,
         contact_days_after: next.contact_days,
         today,
+    })
+}
+
+async fn terms_after(
+    connection: &mut Connection,
+    installation: &Installation,
+    request: &OrderRequest,
+    current: &SoldTerms,
+) -> anyhow::Result<SoldTerms> {
+    let is_single = request.changes.len() == 1 && request.contact_days.is_none();
+    for change in &request.changes {
+        match change {
+            OrderChange::Undo(reference) => {
+                ensure!(
+                    is_single,
+                    Invalid.of("undo", "an order that undoes another can change nothing else")
+                );
+                let orders = sales::orders(connection, installation.id).await?;
+                return undo_order(&orders, reference, current, today()?);
+            }
+            OrderChange::End => ensure!(
+                is_single,
+                Invalid.of("end", "an order that ends an installation can change nothing else")
+            ),
+            OrderChange::Put(_)
+            | OrderChange::Remove(_)
+            | OrderChange::Units { .. }
+            | OrderChange::Renew { .. } => {}
+        }
+    }
+    if request.changes.iter().any(|change| matches!(change, OrderChange::Units { .. }))
+        && let Some(cluster) = installation.cluster
+        && flags::of_cluster(connection, cluster).await?.contains(&ClusterFlag::OrdersRecovered)
+    {
+        let notice =
+            Notice::FlagRaised { cluster: AsText(cluster), flag: ClusterFlag::OrdersRecovered };
+        bail!(Conflict.of("units", notice.to_string()));
+    }
+    Ok(SoldTerms {
+        sets: issuer::apply_order(&current.sets, &request.changes, today()?)?,
+        contact_days: request.contact_days.unwrap_or(current.contact_days),
     })
 }
 
@@ -353,7 +408,13 @@ impl OrderPlan {
     fn losses(&self) -> Vec<String> {
         let changes = unit_changes(&self.before, &self.after, self.today);
         let losses = changes.iter().filter(|change| change.is_loss()).map(ToString::to_string);
-        losses.chain(renewal_losses(&self.before, &self.after, self.today)).collect()
+        losses.chain(self.indirect_losses()).collect()
+    }
+
+    fn indirect_losses(&self) -> Vec<String> {
+        [renewal_losses, maintenance_losses]
+            .map(|find| find(&self.before, &self.after, self.today))
+            .concat()
     }
 
     /// Returns the lines of the preview: what changes, and which features no customer has yet.
@@ -362,7 +423,7 @@ impl OrderPlan {
         let mut lines = vec![format!("{}, {}:", installation.customer, installation.name)];
         let gains_and_losses = unit_changes(before, after, *today);
         lines.extend(gains_and_losses.iter().map(|change| format!("  {change}")));
-        lines.extend(renewal_losses(before, after, *today).iter().map(|loss| format!("  {loss}")));
+        lines.extend(self.indirect_losses().iter().map(|loss| format!("  {loss}")));
         lines.extend(
             describe_other_changes(before, after).iter().map(|change| format!("  {change}")),
         );
@@ -377,17 +438,7 @@ impl OrderPlan {
         if let Some(legacy) = &installation.legacy {
             lines.push(format!("the legacy licenses of {legacy} stay as they are: to get this order, the customer must migrate"));
         }
-        let (likely_typos, new): (Vec<_>, Vec<_>) = new_features(existing_features, after)
-            .into_iter()
-            .partition(|(_, similar)| !similar.is_empty());
-        for (feature, similar) in likely_typos {
-            let similar = join(&similar);
-            lines.push(format!("no customer has the feature {feature} yet. Similar: {similar}"));
-        }
-        if !new.is_empty() {
-            let new: Vec<FeatureId> = new.into_iter().map(|(feature, _)| feature).collect();
-            lines.push(format!("features that no customer has yet: {}", join(&new)));
-        }
+        lines.extend(describe_new_features(existing_features, after));
         lines
     }
 }

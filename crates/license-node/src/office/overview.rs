@@ -5,17 +5,22 @@ use leasehold_types::entitlement::{Date, LicenseSet};
 use super::Office;
 use crate::calendar::{DAY_S, days_between, now_s, today};
 use crate::event::{AsText, ClusterFlag, Notice};
-use crate::notices::contracts::{FIRST_NOTICE_DAYS, without_successor};
+use crate::issuer::OrderChange;
+use crate::notices::contracts::FIRST_NOTICE_DAYS;
 use crate::notices::silence::Silence;
 use crate::store::codes::{self, CodeRecord};
 use crate::store::events::{self, EventFilter, EventRecord};
 use crate::store::sales::{self, Installation};
+use crate::store::search::{self, EventScope};
 use crate::store::{clusters, flags, jobs};
 use crate::text::{join, quoted};
+use crate::unit_calendar::UnitCalendar;
 
 const RECENT_EVENTS: i64 = 10;
 /// For how many days a refused code, or the end of one set among others, counts as a problem.
 const RECENT_DAYS: i64 = 30;
+/// After this time, clusters have reported what a failover of the database has lost.
+const FAILOVER_DAYS: i64 = 3;
 
 pub(crate) struct InstallationOverview {
     pub(crate) installation: Installation,
@@ -27,6 +32,9 @@ pub(crate) struct InstallationOverview {
     today: Date,
     /// Its reference and serial.
     newest_order: Option<(String, u64)>,
+    /// The newest order has ended the installation.
+    has_ended: bool,
+    has_recent_failover: bool,
 }
 
 /// The most urgent comes first.
@@ -50,6 +58,13 @@ impl Office {
             clusters.push((Silence::new(cluster, installation.clone(), &downtimes), flags));
         }
         let filter = EventFilter { installation: Some(id), ..EventFilter::default() };
+        let newest_order = sales::orders(&mut snapshot, id).await?.pop();
+        let failovers = search::events(
+            &mut snapshot,
+            EventScope::FailoversSince(now_s() - FAILOVER_DAYS * DAY_S),
+            0,
+        )
+        .await?;
         Ok(InstallationOverview {
             installation,
             sets: sales::sets(&mut snapshot, id).await?,
@@ -57,10 +72,11 @@ impl Office {
             valid_codes: codes::valid(&mut snapshot, id).await?,
             recent_events: events::list(&mut snapshot, filter, RECENT_EVENTS).await?,
             today: today()?,
-            newest_order: sales::orders(&mut snapshot, id)
-                .await?
-                .pop()
-                .map(|order| (order.reference, order.serial)),
+            has_recent_failover: !failovers.rows.is_empty(),
+            has_ended: newest_order
+                .as_ref()
+                .is_some_and(|order| order.changes == [OrderChange::End]),
+            newest_order: newest_order.map(|order| (order.reference, order.serial)),
         })
     }
 }
@@ -72,8 +88,23 @@ impl InstallationOverview {
     }
 
     pub(crate) fn ranked_problems(&self) -> Vec<(Urgency, String)> {
-        let mut problems = self.contract_problems();
-        problems.extend(self.enrollment_problems());
+        let mut problems = if self.has_ended {
+            vec![(Urgency::Reminder, "the installation has ended".to_owned())]
+        } else {
+            [self.contract_problems(), self.enrollment_problems()].concat()
+        };
+        let Installation { cluster, serial, sent_serial, .. } = self.installation;
+        if let Some(cluster) =
+            cluster.filter(|_| self.sets.is_empty() && (1..serial).contains(&sent_serial))
+        {
+            problems.push((
+                Urgency::Risk,
+                format!("cluster {cluster} keeps its licenses until its next report"),
+            ));
+        }
+        if self.has_recent_failover {
+            problems.push((Urgency::Risk, Notice::DatabaseFailedOver {}.to_string()));
+        }
         if self.sets.iter().any(|set| set.contract_end >= self.today) {
             problems.extend(self.silence_problems());
         }
@@ -100,7 +131,7 @@ impl InstallationOverview {
             return vec![(Urgency::Outage, text)];
         }
         let mut problems = Vec::new();
-        for (last_day, sets) in without_successor(sets) {
+        for (last_day, sets) in UnitCalendar::new(sets).contract_ends() {
             let left_days = days_between(*today, last_day);
             let is_resumed = in_force.iter().any(|set| set.starts > last_day);
             if (0..=FIRST_NOTICE_DAYS).contains(&left_days) {
@@ -109,6 +140,14 @@ impl InstallationOverview {
             } else if (-RECENT_DAYS..0).contains(&left_days) && !is_resumed {
                 let text = format!("the contract for {} ended on {last_day}", join(sets));
                 problems.push((Urgency::Outage, text));
+            }
+        }
+        for (last_day, sets) in UnitCalendar::new(sets).maintenance_ends() {
+            if (0..=FIRST_NOTICE_DAYS).contains(&days_between(*today, last_day)) {
+                problems.push((
+                    Urgency::Reminder,
+                    Notice::MaintenanceEnds { sets, last_day }.to_string(),
+                ));
             }
         }
         for set in in_force.iter().filter(|set| set.maintenance_until < *today) {

@@ -3,8 +3,6 @@
 //! A statement is computed from a snapshot, without the write lock. Usage that arrives meanwhile is
 //! in the next statement, like any other late usage.
 
-use std::collections::BTreeSet;
-
 use anyhow::{bail, ensure};
 
 use super::Office;
@@ -13,8 +11,9 @@ use crate::billing::{Account, BilledTotals, Statement, UnreportedCluster};
 use crate::calendar::{Month, day_of, now_s, timestamp, today};
 use crate::event::Activity;
 use crate::rejection::RejectionKind::{Conflict, NotFound};
+use crate::store::owners;
 use crate::store::statements::{self, EncodedStatement, StatementSummary};
-use crate::store::{Connection, clusters, events, sales, usage};
+use crate::store::{Connection, events, sales, usage};
 
 impl Office {
     pub(crate) async fn statements(&self) -> anyhow::Result<Vec<StatementSummary>> {
@@ -31,10 +30,10 @@ impl Office {
         let mut statement = statements::find(&mut snapshot, month).await?.ok_or_else(|| {
             NotFound.of("month", format!("{month} is not closed")).see("statement list")
         })?;
-        if customer.is_some() {
+        if let Some(name) = customer {
             // The customer may have been renamed since, so its clusters select the rows.
-            let clusters = clusters::ids(&mut snapshot, customer).await?;
-            let clusters: BTreeSet<String> = clusters.iter().map(ToString::to_string).collect();
+            let id = sales::customer(&mut snapshot, sales::CustomerKey::Name(name)).await?.id;
+            let clusters = owners::clusters_in(&mut snapshot, id, month).await?;
             statement.rows.retain(|row| clusters.contains(&row.account.cluster));
             statement.unreported.retain(|row| clusters.contains(&row.account.cluster));
             statement.customer = customer.map(str::to_owned);

@@ -5,9 +5,10 @@
 //! cluster is flagged, gets nothing, and is asked to attach its entitlement to the next report. If
 //! that resolves the doubt, the flag is cleared. Otherwise, the staff must reconcile the orders.
 
-use leasehold_types::exchange::{Report, VendorReply};
+use leasehold_types::exchange::{Report, ReportVerdict, VendorReply};
 
-use crate::event::ClusterFlag::{DatabaseRolledBack, NeedsUpgrade};
+use crate::calendar::today;
+use crate::event::ClusterFlag::{DatabaseRolledBack, NeedsUpgrade, OrdersRecovered};
 use crate::store::clusters::{self, ClusterRecord};
 use crate::store::sales::{self, Installation};
 use crate::store::{WriteTransaction, flags, serials};
@@ -85,5 +86,31 @@ async fn learn_from_attachment(
     if !is_lost && serials::matches_orders(transaction, installation, &entitlement).await? {
         return Ok(true);
     }
-    serials::recover_orders(transaction, installation, &entitlement).await
+    let is_recovered = serials::recover_orders(transaction, installation, &entitlement).await?;
+    if is_recovered {
+        let cluster = clusters::get(transaction, report.cluster).await?;
+        flags::raise(transaction, &cluster, OrdersRecovered).await?;
+    }
+    Ok(is_recovered)
+}
+
+/// Takes the licenses of a customer who has left from a retired cluster. A cluster reads no entitlement from a
+/// reply that calls it retired, so this one reply accepts its report.
+pub(super) async fn add_final_entitlement(
+    transaction: &mut WriteTransaction,
+    vault: &Vault,
+    report: &Report,
+    cluster: &ClusterRecord,
+    reply: &mut VendorReply,
+) -> anyhow::Result<()> {
+    let today = today()?;
+    let sets = sales::sets(transaction, cluster.installation).await?;
+    if sets.iter().all(|set| set.contract_end < today) {
+        add_newer_entitlement(transaction, vault, report, cluster, reply).await?;
+    }
+    if reply.entitlement.is_some() {
+        reply.verdict = ReportVerdict::Accepted;
+        reply.keys = vault.key_set_newer_than(report.keys);
+    }
+    Ok(())
 }

@@ -22,7 +22,7 @@ use leasehold_types::exchange::{PublicKey, Report, ReportDigest, ReportVerdict, 
 use leasehold_types::names::ClusterId;
 
 use super::enrollment::try_enroll;
-use super::entitlements::add_newer_entitlement;
+use super::entitlements::{add_final_entitlement, add_newer_entitlement};
 use crate::calendar::{now_s, today};
 use crate::event::{Activity, AsText, ClusterFlag};
 use crate::keys::random_bytes;
@@ -196,8 +196,10 @@ impl ReportHandler {
         // `knows_replaced` tells the cluster that this server does not.
         reply.knows_replaced = report.replaces > 0;
         reply.knows_earlier_days = report.has_earlier_days();
-        // The usage of a retired cluster is recorded, but the cluster gets no updates.
-        if verdict != ReportVerdict::Retired {
+        // The usage of a retired cluster is recorded, but the cluster gets no more licenses.
+        if verdict == ReportVerdict::Retired {
+            add_final_entitlement(transaction, vault, report, &cluster, &mut reply).await?;
+        } else {
             clusters::update_from_report(transaction, report, verified.signer, via).await?;
             add_newer_entitlement(transaction, vault, report, &cluster, &mut reply).await?;
             reply.keys = vault.key_set_newer_than(report.keys);

@@ -59,7 +59,13 @@ async fn keep_checking(handler: Arc<ReportHandler>, publish: watch::Sender<Optio
 
 /// Returns the check that fails, and its error.
 async fn check(handler: &ReportHandler) -> Result<(), (&'static str, anyhow::Error)> {
-    handler.store.check_in_service().await.map_err(|error| (DATABASE, error))?;
+    let store = &handler.store;
+    let database = async {
+        store.check_in_service().await?;
+        store.check_writable().await?;
+        store.follow_timeline().await
+    };
+    database.await.map_err(|error| (DATABASE, error))?;
     let vault = handler.vault.get(&handler.store).await;
     vault.map(drop).map_err(|error| (if is_unavailable(&error) { DATABASE } else { KEYS }, error))
 }

@@ -267,21 +267,31 @@ async fn stage_backup(
 pub(crate) async fn prepare_for_lost_changes(
     mut transaction: WriteTransaction,
 ) -> anyhow::Result<DatabaseRestoreSummary> {
+    events::record(&mut transaction, None, &Activity::DatabaseRestored {}).await?;
+    let summary = protect_against_lost_changes(&mut transaction).await?;
+    transaction.commit().await?;
+    Ok(summary)
+}
+
+/// Call this just after the event that names the cause.
+pub(super) async fn protect_against_lost_changes(
+    transaction: &mut WriteTransaction,
+) -> anyhow::Result<DatabaseRestoreSummary> {
+    super::lineage::skip_numbers(transaction).await?;
     let query = sqlx::query_as("SELECT reference, placed_at FROM orders ORDER BY id DESC LIMIT 1");
-    let newest_order: Option<(String, i64)> = query.fetch_optional(&mut *transaction).await?;
+    let newest_order: Option<(String, i64)> = query.fetch_optional(&mut **transaction).await?;
     let summary = DatabaseRestoreSummary {
         previous_database: None,
         has_other_root: false,
         newest_order: newest_order.map(|(reference, at)| (reference, timestamp(at))),
-        newest_statement: statements::newest_month(&mut transaction).await?,
+        newest_statement: statements::newest_month(transaction).await?,
         // A code that is unused in the backup may have been used since. If it stayed valid, anyone
         // who has stolen it could use it a second time.
-        installations_with_voided_code: codes::void_ordinary(&mut transaction).await?,
+        installations_with_voided_code: codes::void_ordinary(transaction).await?,
     };
-    serials::skip_ahead(&mut transaction).await?;
-    super::people::end_all_sign_ins(&mut transaction).await?;
-    events::record(&mut transaction, None, &Activity::DatabaseRestored {}).await?;
-    transaction.commit().await?;
+    serials::skip_ahead(transaction).await?;
+    super::people::end_all_sign_ins(transaction).await?;
+
     Ok(summary)
 }
 

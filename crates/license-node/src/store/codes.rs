@@ -108,6 +108,17 @@ pub(super) async fn void_ordinary(transaction: &mut WriteTransaction) -> anyhow:
     Ok(update.bind(now_s()).fetch_all(&mut **transaction).await?)
 }
 
+/// Voids all unused codes of an installation, including the spare one.
+pub(crate) async fn void_all(
+    transaction: &mut WriteTransaction,
+    installation: i64,
+) -> anyhow::Result<()> {
+    let update =
+        sqlx::query("UPDATE codes SET is_void = 1 WHERE used_by IS NULL AND installation = $1");
+    update.bind(installation).execute(&mut **transaction).await?;
+    Ok(())
+}
+
 fn code_from_row(row: &Row) -> anyhow::Result<CodeRecord> {
     let is_spare = row.try_get::<i64, _>("is_spare")? != 0;
     let expires_at: i64 = row.try_get("expires_at")?;

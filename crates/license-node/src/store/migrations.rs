@@ -9,7 +9,7 @@ use sqlx::{AssertSqlSafe, Connection as _, SqlSafeStr as _};
 use super::Connection;
 use super::postgres::is_postgres;
 
-const STEPS: [(&str, &str); 9] = [
+const STEPS: [(&str, &str); 10] = [
     ("the tables", include_str!("schema.sql")),
     ("usage by day", include_str!("days.sql")),
     // `absences` is the table of the server's downtimes.
@@ -20,6 +20,7 @@ const STEPS: [(&str, &str); 9] = [
     ("people and sessions", include_str!("people.sql")),
     ("usage by month", include_str!("months.sql")),
     ("holders", include_str!("holders.sql")),
+    ("lineage, undo and moves", include_str!("lineage.sql")),
 ];
 
 /// These are part of the checksums in PostgreSQL. With the collation, text sorts as in SQLite.

@@ -8,6 +8,8 @@
 //! | [`migrations`], `*.sql` | the tables |
 //! | [`backup`], [`transfer`], [`copy`], [`fences`] | backups, restores and moves |
 //! | [`identity`] | detects a database that was copied over another one |
+//! | [`lineage`] | detects a promoted replica, and skips the numbers of lost rows |
+//! | [`owners`] | moves of installations between customers |
 //! | [`sales`] | customers, their installations and orders |
 //! | [`serials`] | which entitlements have left this database, and which it has lost |
 //! | [`codes`] | activation codes |
@@ -37,8 +39,10 @@ pub(crate) mod flags;
 mod identity;
 pub(crate) mod jobs;
 pub(crate) mod key_sets;
+mod lineage;
 pub(crate) mod location;
 mod migrations;
+pub(crate) mod owners;
 pub(crate) mod people;
 mod postgres;
 mod postgres_tls;

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use futures::future::BoxFuture;
+use sqlx::Row as _;
 use sqlx::any::{AnyConnectOptions, AnyPoolOptions, install_default_drivers};
 use sqlx::{AnyPool, ConnectOptions as _, Connection as _};
 
@@ -106,6 +107,7 @@ impl PostgresUrl {
     /// Brings the tables up to date. Returns false if there are none, unless it `may_create` them.
     pub(super) async fn migrate(&self, may_create: bool) -> anyhow::Result<bool> {
         let mut connection = self.connect().await?;
+        self.check_own_session(&mut connection).await?;
         let query = sqlx::query_as(
             "SELECT current_setting('server_encoding'), to_regclass('_sqlx_migrations') IS NOT NULL",
         );
@@ -120,6 +122,26 @@ impl PostgresUrl {
         }
         connection.close().await?;
         Ok(has_tables || may_create)
+    }
+
+    /// Prepared statements and the lock of migrations need a session. A pooler in transaction mode shows itself by
+    /// serving two connections with one process, or one with two.
+    async fn check_own_session(&self, connection: &mut Connection) -> anyhow::Result<()> {
+        let process_of = async |connection: &mut Connection| {
+            sqlx::raw_sql("SELECT pg_backend_pid()::bigint")
+                .fetch_one(connection)
+                .await?
+                .try_get::<i64, _>(0)
+        };
+        let own = process_of(connection).await?;
+        let mut second = self.connect().await?;
+        let is_shared =
+            process_of(&mut second).await? == own || process_of(connection).await? != own;
+        ensure!(
+            !is_shared,
+            "{self} is a pooler in transaction mode: use `pool_mode = session`, or connect to PostgreSQL itself"
+        );
+        Ok(second.close().await?)
     }
 
     /// Fails if a server on any machine uses the database under this user's name.
@@ -173,6 +195,14 @@ impl PostgresUrl {
         {
             self.is_plain_text.store(true, Ordering::Relaxed);
             result = connect().await;
+        }
+        if result
+            .as_ref()
+            .is_err_and(|error| error.to_string().contains("startup parameter: extra_float_digits"))
+        {
+            bail!(
+                "can't connect to {self}: set `ignore_startup_parameters = extra_float_digits` in PgBouncer"
+            );
         }
         result
             .map_err(|error| trust.explain(error))

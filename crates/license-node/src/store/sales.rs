@@ -14,6 +14,7 @@ use leasehold_types::names::{ClusterId, FeatureId};
 use serde::Serialize;
 use sqlx::Row as _;
 
+use super::lineage;
 use super::{
     Connection, Row, WriteTransaction, clusters, events, from_sql_integer, serials, to_sql_integer,
 };
@@ -23,6 +24,7 @@ use crate::issuer::OrderChange;
 use crate::paging::{ListPage, PageRequest};
 use crate::rejection::RejectionKind::{Conflict, NotFound};
 use crate::text::quoted;
+use crate::undo::SoldTerms;
 
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Customer {
@@ -93,6 +95,14 @@ pub(crate) struct Order {
     pub(crate) placed_at: i64,
     /// The serial of the entitlement that resulted from the order.
     pub(crate) serial: u64,
+    terms_before: Option<String>,
+}
+
+impl Order {
+    /// `None` for the orders of releases before 0.4.
+    pub(crate) fn terms_before(&self) -> serde_json::Result<Option<SoldTerms>> {
+        self.terms_before.as_deref().map(serde_json::from_str).transpose()
+    }
 }
 
 /// The input of [`place_order`].
@@ -118,13 +128,15 @@ pub(crate) async fn upsert_customer(
     name: &str,
     contact: &str,
 ) -> anyhow::Result<i64> {
+    let is_new = is_customer_name_free(transaction, name).await?;
     let upsert = sqlx::query(
         "INSERT INTO customers (name, contact) VALUES ($1, $2) \
          ON CONFLICT (name) DO UPDATE SET contact = excluded.contact RETURNING id",
     );
     let row = upsert.bind(name).bind(contact).fetch_one(&mut **transaction).await?;
     events::record(transaction, None, &Activity::CustomerSaved { customer: name.into() }).await?;
-    Ok(row.try_get("id")?)
+    let id = row.try_get("id")?;
+    if is_new { lineage::renumber(transaction, lineage::CUSTOMERS, id).await } else { Ok(id) }
 }
 
 pub(crate) async fn rename_customer(
@@ -143,12 +155,16 @@ pub(crate) async fn check_customer_name_is_free(
     connection: &mut Connection,
     name: &str,
 ) -> anyhow::Result<()> {
-    let query = sqlx::query("SELECT id FROM customers WHERE name = $1").bind(name);
     ensure!(
-        query.fetch_optional(connection).await?.is_none(),
+        is_customer_name_free(connection, name).await?,
         Conflict.of("name", format!("a customer is called {} already", quoted(name)))
     );
     Ok(())
+}
+
+async fn is_customer_name_free(connection: &mut Connection, name: &str) -> sqlx::Result<bool> {
+    let query = sqlx::query("SELECT id FROM customers WHERE name = $1").bind(name);
+    Ok(query.fetch_optional(connection).await?.is_none())
 }
 
 /// Like [`upsert_customer`], but also sets or clears the external id.
@@ -227,6 +243,13 @@ pub(crate) async fn customers(
     rows.iter().map(|row| Ok((row.try_get("name")?, row.try_get("contact")?))).collect()
 }
 
+/// One name in each line, which is several times as fast to read as one in each row.
+pub(crate) async fn customer_names(connection: &mut Connection) -> sqlx::Result<String> {
+    sqlx::query_scalar("SELECT coalesce(string_agg(name, '\n'), '') FROM customers")
+        .fetch_one(connection)
+        .await
+}
+
 pub(crate) async fn add_installation(
     transaction: &mut WriteTransaction,
     customer_name: &str,
@@ -249,7 +272,7 @@ pub(crate) async fn add_installation(
             format!("{} has an installation called {} already", customer.name, quoted(name));
         bail!(Conflict.of("name", message));
     };
-    let id = row.try_get("id")?;
+    let id = lineage::renumber(transaction, lineage::INSTALLATIONS, row.try_get("id")?).await?;
     let event = Activity::InstallationAdded { name: name.into(), legacy: legacy.map(Into::into) };
     events::record(transaction, Some(id), &event).await?;
     Ok(id)
@@ -383,10 +406,14 @@ pub(crate) async fn place_order(
 ) -> anyhow::Result<u64> {
     let NewOrder { reference, changes, resulting_sets, issued, contact_days } = order;
     let serial = installation.serial + 1;
+    let before = SoldTerms {
+        sets: sets(transaction, installation.id).await?,
+        contact_days: installation.contact_days,
+    };
     let contact_days = contact_days.unwrap_or(installation.contact_days);
     let insert = sqlx::query(
         "INSERT INTO orders (installation, reference, changes, placed_at, serial, terms_digest, \
-         contact_days) VALUES ($1, $2, $3, $4, $5, $6, $7)",
+         contact_days, terms_before) VALUES ($1, $2, $3, $4, $5, $6, $7, $8)",
     )
     .bind(installation.id)
     .bind(reference)
@@ -394,7 +421,8 @@ pub(crate) async fn place_order(
     .bind(now_s())
     .bind(to_sql_integer(serial))
     .bind(serials::terms_digest(resulting_sets, contact_days)?)
-    .bind(order.contact_days.map(i64::from));
+    .bind(order.contact_days.map(i64::from))
+    .bind(serde_json::to_string(&before)?);
     insert.execute(&mut **transaction).await?;
     let delete = sqlx::query("DELETE FROM sets WHERE installation = $1").bind(installation.id);
     delete.execute(&mut **transaction).await?;
@@ -493,6 +521,7 @@ fn order_from_row(row: &Row) -> anyhow::Result<Order> {
         contact_days: contact_days.map(u32::try_from).transpose()?,
         delivery: delivery.map(|delivery| (delivery, cluster)),
         placed_at: row.try_get("placed_at")?,
+        terms_before: row.try_get("terms_before")?,
         serial: from_sql_integer(row.try_get("serial")?),
     })
 }

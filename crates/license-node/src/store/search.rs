@@ -51,6 +51,8 @@ pub(crate) enum EventScope {
     Installation(i64),
     /// Refused codes and replaced clusters, from this Unix time on.
     EnrollmentNoticesSince(i64),
+    /// Failovers of the database, from this Unix time on.
+    FailoversSince(i64),
 }
 
 pub(crate) struct LateCluster {
@@ -105,7 +107,7 @@ pub(crate) async fn find(
     let mut matches = exact.clone();
     for pattern in name_patterns(text) {
         values.push(pattern);
-        matches += &format!(" OR lower(customers.name) LIKE lower(${}) ESCAPE '!'", values.len());
+        matches += &format!(" OR lower(customers.name) LIKE ${} ESCAPE '!'", values.len());
     }
     let sql =
         select_hits(&format!("WHERE {matches} ORDER BY CASE WHEN {exact} THEN 0 ELSE 1 END,"));
@@ -130,7 +132,7 @@ fn select_hits(clauses: &str) -> String {
     )
 }
 
-/// SQLite ignores the case only of ASCII letters. For the others, this tries the usual spellings.
+/// In these columns, `lower` changes only ASCII letters. For the others, this tries the usual spellings.
 fn name_patterns(text: &str) -> BTreeSet<String> {
     let text = text.replace('!', "!!").replace('%', "!%").replace('_', "!_");
     let lower = text.to_lowercase();
@@ -150,6 +152,9 @@ pub(crate) async fn events(
     let clauses = match scope {
         EventScope::All => "ORDER BY".to_owned(),
         EventScope::Installation(id) => format!("WHERE installation = {id} ORDER BY"),
+        EventScope::FailoversSince(time) => {
+            format!("WHERE kind = 'database_failed_over' AND happened_at >= {time} ORDER BY")
+        }
         EventScope::EnrollmentNoticesSince(time) => format!(
             "WHERE kind IN ('code_refused', 'spare_code_used', 'cluster_replaced') \
              AND happened_at >= {time} ORDER BY happened_at DESC,"

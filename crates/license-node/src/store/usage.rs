@@ -8,14 +8,16 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::TryStreamExt as _;
-use leasehold_types::entitlement::SetKind;
+use leasehold_types::entitlement::{Date, SetKind};
 use leasehold_types::exchange::{BackupUse, Report, ReportedDay, ReportedHolder, ReportedUse};
 use leasehold_types::names::{ClusterId, FeatureId};
 use sqlx::{AssertSqlSafe, Row as _};
 
 use super::{Connection, Row, WriteTransaction, from_sql_integer, to_sql_integer};
+use super::{clusters, events};
 use crate::billing::{Counts, SeriesUsage, plus};
-use crate::calendar::Month;
+use crate::calendar::{DAY_S, Month, day_of, now_s};
+use crate::event::{AsText, Notice};
 
 /// The billed usage of one feature in one kind of set, summed over the series of a cluster.
 #[derive(Clone, Debug)]
@@ -126,7 +128,16 @@ async fn merge_holders(transaction: &mut WriteTransaction, report: &Report) -> a
 
 async fn merge_days(transaction: &mut WriteTransaction, report: &Report) -> anyhow::Result<()> {
     let mut months = BTreeSet::new();
+    let latest_day = latest_day()?;
     for (series, ReportedDay { day, usage }) in report.days_by_series() {
+        if let Some(day) = day.filter(|day| *day > latest_day) {
+            // The totals have this usage, so the next statement bills it as without a day.
+            let installation = clusters::get(transaction, report.cluster).await?.installation;
+            let key = format!("usage_in_future/{}/{}", report.cluster, day.first_of_month());
+            let notice = Notice::UsageInFuture { cluster: AsText(report.cluster), day };
+            events::record_once(transaction, &key, Some(installation), &notice).await?;
+            continue;
+        }
         months.extend(day.and_then(Month::of).map(|month| (series, month)));
         for row in usage {
             let upsert = sqlx::query(
@@ -167,6 +178,11 @@ async fn merge_days(transaction: &mut WriteTransaction, report: &Report) -> anyh
         upsert.execute(&mut **transaction).await?;
     }
     Ok(())
+}
+
+/// The latest day that it is now in any time zone.
+fn latest_day() -> anyhow::Result<Date> {
+    day_of(now_s() + DAY_S)
 }
 
 /// Returns the billed usage of a cluster, sorted by day, feature and kind.
@@ -255,12 +271,13 @@ pub(crate) async fn for_statement(
     let query = sqlx::query_as("SELECT cluster, series FROM rehearsals");
     let rehearsals: BTreeSet<(String, String)> =
         query.fetch_all(&mut *connection).await?.into_iter().collect();
-    // A total has the empty month.
+    // A total has the empty month. Releases before 0.4 have stored months of the future.
     let query = sqlx::query(
-        "SELECT '' AS month, usage.* FROM usage UNION ALL SELECT * FROM months WHERE month >= $1",
+        "SELECT '' AS month, usage.* FROM usage UNION ALL SELECT * FROM months \
+         WHERE month BETWEEN $1 AND $2",
     );
     let month = month.to_string();
-    let mut rows = query.bind(&month).fetch(connection);
+    let mut rows = query.bind(&month).bind(latest_day()?.to_string()).fetch(connection);
     let mut parts = BTreeMap::<[String; 4], [Counts; 3]>::new();
     while let Some(row) = rows.try_next().await? {
         let key = [

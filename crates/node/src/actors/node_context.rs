@@ -91,7 +91,7 @@ pub struct NodeContext {
     pub observations: Observations,
     /// How the listeners hide the names and addresses of engines. `None`: they don't.
     pub(crate) pseudonyms: Option<Pseudonyms>,
-    pub(crate) calendar: Calendar,
+    pub calendar: Calendar,
     /// `None`: the node has no list of members.
     pub formation: Option<Formation>,
     /// The certificates that the listeners have seen, and those that they reject.

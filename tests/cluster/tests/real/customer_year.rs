@@ -15,7 +15,8 @@ use leasehold_core::id::{Epoch, NodeId, ProcessId};
 use leasehold_core::ledger::cloud::DAY_MS;
 use leasehold_core::ledger::command::{Command, CommandOutcome};
 
-use crate::license_node::{LedgerOnlyCluster, VendorFixture, vendor_reply};
+use crate::license_node::{LedgerOnlyCluster, VendorFixture};
+use crate::vendor_office::year::exchange_on;
 
 /// An order: a file with license sets, or other options of `license-node order place`.
 enum Sale {
@@ -115,11 +116,14 @@ fn available_units(cluster: &LedgerOnlyCluster, site: &str, feature: &str, day: 
 
 /// Loses nothing, the report or the reply, in rotation by `week`. The next exchange sends the
 /// report again.
-fn lose_a_message(cluster: &mut LedgerOnlyCluster, vendor: &VendorFixture, week: u64) {
+fn lose_a_message(cluster: &mut LedgerOnlyCluster, vendor: &VendorFixture, day: Date, week: u64) {
     match week % 3 {
         0 => {}
         1 => drop(cluster.export_report()),
-        _ => drop(vendor_reply(vendor, &cluster.export_report()).unwrap()),
+        _ => {
+            cluster.export_report();
+            exchange_on(day, &mut cluster.clone(), vendor);
+        }
     }
 }
 
@@ -153,7 +157,7 @@ fn all_year_engines_at_both_sites_have_what_was_sold_and_each_recognition_is_bil
             cluster.exchange(&vendor);
         }
         if day_number % 7 == 0 {
-            lose_a_message(&mut cluster, &vendor, day_number / 7);
+            lose_a_message(&mut cluster, &vendor, day, day_number / 7);
         }
         for (node, count) in [(1, 1 + day_number), (2, 1_000 + day_number)] {
             if cluster.ledger.node(NodeId(node)).is_some() {
@@ -162,7 +166,7 @@ fn all_year_engines_at_both_sites_have_what_was_sold_and_each_recognition_is_bil
             }
         }
         if day_number % 7 == 0 {
-            assert_eq!(cluster.exchange(&vendor), ReportVerdict::Accepted, "{day}");
+            assert_eq!(exchange_on(day, &mut cluster, &vendor), ReportVerdict::Accepted, "{day}");
         }
         let (_, shared_units, west_units) =
             UNITS_BY_DATE.iter().rfind(|(from, ..)| date(from) <= day).unwrap();
@@ -176,7 +180,7 @@ fn all_year_engines_at_both_sites_have_what_was_sold_and_each_recognition_is_bil
             );
         }
     }
-    cluster.exchange(&vendor);
+    exchange_on(date("2027-02-09"), &mut cluster, &vendor);
     assert_eq!(billed_by_day(&vendor), performed_by_day);
     assert_eq!(vendor.recognitions(), performed_by_day.values().sum::<u64>());
 }

@@ -146,6 +146,13 @@ fn assert_recovers(vendor: &VendorFixture, customer: &mut Customer) {
     // The second report has what the License Node has forgotten: the totals, and the order.
     customer.exchange(vendor);
     customer.exchange(vendor);
+    if customer.activity == CustomerActivity::Orders {
+        let reference = format!("--reference=lost {}", customer.installation);
+        let repeat = ["order", "place", &customer.installation, &reference, "--units=all:cpa=+3"];
+        let refusal = vendor.license_node.run(&repeat).unwrap_err().to_string();
+        assert!(refusal.contains("brought back lost orders"), "{refusal}");
+        vendor.run(&["cluster", "reconcile", &id]);
+    }
     assert_eq!(vendor.flags(&customer.cluster), "", "{:?}", customer.activity);
     let expected =
         if customer.activity == CustomerActivity::Orders { UNITS + EXTRA_UNITS } else { UNITS };

@@ -5,7 +5,7 @@ use std::num::NonZeroU16;
 use anyhow::{bail, ensure};
 use leasehold_types::entitlement::LicenseSet;
 use serde::{Deserialize, Deserializer};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{Answer, ApiRequest, created, list_page, ok};
 use crate::event::AsText;
@@ -46,6 +46,15 @@ struct InstallationBody {
     legacy: Option<LegacyBody>,
 }
 
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct InstallationChangeBody {
+    #[serde(deserialize_with = "present")]
+    customer_id: Option<i64>,
+    #[serde(deserialize_with = "present")]
+    name: Option<String>,
+}
+
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with reference and sets")]
 struct LegacyBody {
@@ -73,7 +82,9 @@ pub(super) async fn list(request: ApiRequest) -> Answer {
 
 pub(super) async fn add(request: ApiRequest) -> Answer {
     let CustomerBody { name, contact, external_id } = request.json()?;
-    Ok(created(request.office.add_customer(&name, &contact, external_id.as_deref()).await?))
+    let warnings = Vec::from_iter(request.office.duplicate_warning(&name).await?);
+    let customer = request.office.add_customer(&name, &contact, external_id.as_deref()).await?;
+    Ok(created(with_warnings(json!(customer), warnings)))
 }
 
 pub(super) async fn show(request: ApiRequest) -> Answer {
@@ -105,6 +116,7 @@ pub(super) async fn add_installation(request: ApiRequest) -> Answer {
         let changes = sets.into_iter().map(OrderChange::Put).collect();
         OrderRequest { reference, changes, contact_days: None, customer: None }
     });
+    let warnings = request.office.feature_warnings(legacy.as_ref()).await?;
     let customer = CustomerKey::Id(customer_id);
     let mut result = request.office.add_installation_for(customer, &name, legacy.as_ref()).await;
     if let Err(error) = &mut result
@@ -113,7 +125,20 @@ pub(super) async fn add_installation(request: ApiRequest) -> Answer {
     {
         field.insert_str(0, "legacy.");
     }
-    Ok(created(installation_json(&result?)))
+    Ok(created(with_warnings(installation_json(&result?), warnings)))
+}
+
+pub(super) async fn change_installation(request: ApiRequest) -> Answer {
+    let InstallationChangeBody { customer_id, name } = request.json()?;
+    let changed = request
+        .office
+        .change_installation(
+            request.required("installation")?,
+            customer_id.map(CustomerKey::Id),
+            name.as_deref(),
+        )
+        .await?;
+    Ok(ok(installation_json(&changed)))
 }
 
 pub(super) async fn show_installation(request: ApiRequest) -> Answer {
@@ -136,6 +161,13 @@ pub(super) async fn make_code(request: ApiRequest) -> Answer {
         "voids_earlier_code": issued.voids_earlier_code,
         "replaces_cluster": issued.endangered_cluster.map(|cluster| AsText(cluster.id)),
     })))
+}
+
+fn with_warnings(mut answer: Value, warnings: Vec<String>) -> Value {
+    if !warnings.is_empty() {
+        answer["warnings"] = warnings.into();
+    }
+    answer
 }
 
 /// Keeps serde from taking `null` for a missing field.

@@ -73,6 +73,7 @@ fn operations() -> Vec<(&'static str, Operation)> {
         ("/installations", get(INSTALLATIONS, customers::list_installations)),
         ("/installations", post(Sell, customers::add_installation)),
         ("/installations/{installation}", get(&[], customers::show_installation)),
+        ("/installations/{installation}", patch(Sell, customers::change_installation)),
         ("/installations/{installation}/codes", post(MakeCodes, customers::make_code)),
         ("/installations/{installation}/order-previews", post(Read, orders::preview)),
         ("/installations/{installation}/orders", get(&["after", "limit"], orders::list)),

@@ -28,6 +28,10 @@ struct OrderBody {
     renew: Vec<RenewalBody>,
     #[serde(default)]
     remove: Vec<SetName>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    undo: Option<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    end: bool,
     contact_days: Option<u32>,
     #[serde(default, skip_serializing)]
     accept_losses: bool,
@@ -104,6 +108,8 @@ impl OrderBody {
             changes.push(OrderChange::Renew { set, contract_end, maintenance_until });
         }
         changes.extend(self.remove.iter().cloned().map(OrderChange::Remove));
+        changes.extend(self.undo.clone().map(OrderChange::Undo));
+        changes.extend(self.end.then_some(OrderChange::End));
         let contact_days = self.contact_days;
         let message = "the order changes nothing: give sets, units, renew, remove or contact_days";
         ensure!(!changes.is_empty() || contact_days.is_some(), Invalid.of("sets", message));
@@ -119,6 +125,8 @@ fn order_json(order: Order) -> Value {
     for change in changes {
         match change {
             OrderChange::Put(set) => body.sets.push(set),
+            OrderChange::Undo(reference) => body.undo = Some(reference),
+            OrderChange::End => body.end = true,
             OrderChange::Remove(set) => body.remove.push(set),
             OrderChange::Units { set, feature, delta } => {
                 body.units.push(UnitsBody { set, feature, delta });

@@ -7,7 +7,7 @@ use super::customers::search_form;
 use super::statements;
 use super::visit::Visit;
 use crate::calendar::{DAY_S, add_days, days_between, now_s, timestamp, today};
-use crate::notices::contracts::{FIRST_NOTICE_DAYS, without_successor};
+use crate::notices::contracts::FIRST_NOTICE_DAYS;
 use crate::notices::silence::SILENT_AFTER_S;
 use crate::notices::tokens::due_notice;
 use crate::store::jobs::{self, BackupAge};
@@ -15,6 +15,7 @@ use crate::store::search::{self, ContractEnd, EventScope, FEW_DAYS_LEFT, PAGE_RO
 use crate::store::tokens;
 use crate::store::{Connection, unknown_clusters};
 use crate::text::join;
+use crate::unit_calendar::UnitCalendar;
 
 /// For how long an enrollment's notice, an unknown cluster or an ended contract is listed.
 const RECENT_DAYS: i64 = 14;
@@ -25,6 +26,11 @@ pub(super) async fn page(visit: &Visit) -> anyhow::Result<Page> {
     let since = now_s() - RECENT_DAYS * DAY_S;
     let notices = EventScope::EnrollmentNoticesSince(since);
     let lists = [
+        (
+            "Failovers of the database",
+            "Go on as after a restore.",
+            events_table(visit, &mut snapshot, EventScope::FailoversSince(since)).await?,
+        ),
         (
             "Silent clusters",
             "Call the customer before the days run out.",
@@ -180,7 +186,7 @@ async fn contracts_table(visit: &Visit, snapshot: &mut Connection) -> anyhow::Re
         next = ends.next;
         for ContractEnd { installation, last_day, sets } in ends.rows {
             let is_resumed = sets.iter().any(|set| set.starts > last_day && set.starts <= today);
-            if let Some(ending) = without_successor(&sets).get(&last_day)
+            if let Some(ending) = UnitCalendar::new(&sets).contract_ends().get(&last_day)
                 && !is_resumed
             {
                 rows.push([

@@ -1,8 +1,8 @@
 //! The search, and the page of one customer. Their forms add customers and installations.
 
-use leasehold_pages::{Block, Cell, Form, FormField, Input, Page, Section, Table};
+use leasehold_pages::{Block, Cell, Form, FormField, Input, Page, Section, Table, Tone};
 
-use super::cells::{count_cell, customer_url, installation_url, text_cell};
+use super::cells::{count_cell, customer_url, installation_url, sentence, text_cell};
 use super::visit::{Answer, Visit, rename_field};
 use crate::access::Permission::Sell;
 use crate::office::customers::CustomerChange;
@@ -37,6 +37,8 @@ pub(super) async fn search_page(visit: &Visit) -> anyhow::Result<Page> {
 
 pub(super) async fn customer_page(visit: &Visit) -> anyhow::Result<Page> {
     let customer = visit.office.customer(visit.id()?).await?;
+    let warning = visit.office.duplicate_warning(&customer.name).await?;
+    let warning = warning.map(|text| Block::notice(Tone::Warn, sentence(&text)));
     let mut snapshot = visit.office.store.read().await?;
     let hits =
         search::of_customer(&mut snapshot, customer.id, visit.offset("installations")).await?;
@@ -64,7 +66,10 @@ pub(super) async fn customer_page(visit: &Visit) -> anyhow::Result<Page> {
     Ok(Page::new(
         escape_unprintable(&customer.name),
         [
-            Section::new("Installations", [Block::Table(hits_table(visit, &hits))]),
+            Section::new(
+                "Installations",
+                warning.into_iter().chain([Block::Table(hits_table(visit, &hits))]),
+            ),
             Section::new("New installation", addition),
             Section::new("Details", [details]),
         ],

@@ -1,11 +1,14 @@
 //! The page of one installation: all that a support call or a sale needs, with its problems first.
 
-use leasehold_pages::{Block, Cell, Concern, Page, Section, Table, Tone};
+use leasehold_pages::{Block, Cell, Concern, Input, Page, Section, Table, Tone};
 use leasehold_types::entitlement::{Date, LicenseSet, UNLIMITED_AUTONOMY_S};
 
 use super::attention::{days_left_cell, events_table};
-use super::cells::{count_cell, customer_url, installation_title, sentence, text_cell, time_cell};
-use super::visit::Visit;
+use super::cells::{
+    count_cell, customer_url, installation_title, installation_url, sentence, task_page, text_cell,
+    time_cell,
+};
+use super::visit::{Answer, Visit};
 use super::{codes, support, usage};
 use crate::access::Permission;
 use crate::calendar::today;
@@ -23,10 +26,14 @@ pub(super) async fn page(visit: &Visit) -> anyhow::Result<Page> {
     let orders = sales::orders(&mut snapshot, id).await?;
     let events = events_table(visit, &mut snapshot, EventScope::Installation(id)).await?;
     let order = visit.button(Permission::Sell, "Place an order…", format!("/order?id={id}"));
+    let change = visit.button(Permission::Sell, "Move or rename…", format!("/move?id={id}"));
     let licenses =
         [Block::Table(sets_table(&overview.sets)?), Block::Buttons(Vec::from_iter(order))];
     let sections = [
-        Section::new("State", [problems(&overview), facts(&overview)]),
+        Section::new(
+            "State",
+            [problems(&overview), facts(&overview), Block::Buttons(Vec::from_iter(change))],
+        ),
         Section::new("Licenses", licenses),
         Section::new("Clusters", [Block::Table(clusters_table(visit, &overview))]),
         codes::section(visit, &overview),
@@ -36,6 +43,27 @@ pub(super) async fn page(visit: &Visit) -> anyhow::Result<Page> {
         Section::new("Events", [Block::Table(events)]),
     ];
     Ok(Page::new(installation_title(&overview.installation), sections))
+}
+
+pub(super) async fn move_page(visit: &Visit) -> anyhow::Result<Page> {
+    let installation =
+        sales::installation(&mut *visit.office.store.read().await?, visit.id()?).await?;
+    let fields = vec![
+        visit.field("customer", "Customer's name", &installation.customer, Input::Required),
+        visit.field("name", "Installation's name", &installation.name, Input::Required),
+    ];
+    let note = "Closed statements stay as they are. All usage that is not billed yet goes to the new customer.";
+    let form = visit.form(Permission::Sell, &[("id", visit.fields.text("id"))], fields, "Save");
+    Ok(task_page(&installation, "Move or rename", vec![Block::Note(note.into()), form]))
+}
+
+pub(super) async fn move_or_rename(visit: &Visit) -> anyhow::Result<Answer> {
+    let customer = sales::CustomerKey::Name(visit.fields.text("customer"));
+    let changed = visit
+        .office
+        .change_installation(visit.id()?, Some(customer), Some(visit.fields.text("name")))
+        .await?;
+    Ok(Answer::saved(&installation_url(changed.id)))
 }
 
 fn problems(overview: &InstallationOverview) -> Block {
@@ -147,6 +175,8 @@ fn describe_change(change: &OrderChange) -> String {
         OrderChange::Put(set) => {
             format!("{}: {}, {} to {}", set.name, describe_units(set), set.starts, set.contract_end)
         }
+        OrderChange::Undo(reference) => format!("undoes {reference}"),
+        OrderChange::End => "ends the installation".to_owned(),
         OrderChange::Remove(set) => format!("{set}: removed"),
         OrderChange::Units { set, feature, delta } => format!("{set}: {delta:+} {feature}"),
         OrderChange::Renew { set, contract_end, maintenance_until } => {

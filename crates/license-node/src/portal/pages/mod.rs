@@ -132,6 +132,7 @@ impl PageServer {
             "/customer" => customers::customer_page(visit).await?,
             "/installation" => installation::page(visit).await?,
             "/order" => orders::page(visit).await?,
+            "/move" => installation::move_page(visit).await?,
             "/code" => codes::page(visit).await?,
             "/flags" => support::flags_page(visit).await?,
             "/key-set.json" => return support::key_set(visit).await,
@@ -156,6 +157,7 @@ impl PageServer {
             "/installation" => {
                 support::answer_report(visit.require(ServeClusters)?, &self.portal.reports).await
             }
+            "/move" => installation::move_or_rename(visit.require(Sell)?).await,
             "/order" => orders::submit(visit.require(Sell)?).await,
             "/code" => codes::make(visit.require(MakeCodes)?).await,
             "/flags" => support::clear_flags(visit.require(ServeClusters)?).await,

@@ -33,6 +33,8 @@ pub(super) enum OrderKind {
     Remove,
     File,
     ContactDays,
+    Undo,
+    End,
 }
 
 /// The field for the units of `asr.tier1` is called `units:asr.tier1`.
@@ -45,7 +47,18 @@ impl FromStr for OrderKind {
 
     fn from_str(name: &str) -> Result<Self, Self::Err> {
         use OrderKind::{ContactDays, File, NewSet, NextTerm, Remove, Renew, Replace, Units};
-        let kinds = [NewSet, Units, Renew, NextTerm, Replace, Remove, File, ContactDays];
+        let kinds = [
+            NewSet,
+            Units,
+            Renew,
+            NextTerm,
+            Replace,
+            Remove,
+            File,
+            ContactDays,
+            Self::Undo,
+            Self::End,
+        ];
         kinds
             .into_iter()
             .find(|kind| kind.name_and_label().0 == name)
@@ -65,6 +78,8 @@ impl OrderKind {
             Self::Remove => ("remove", "Remove"),
             Self::File => ("file", "Sets from a file"),
             Self::ContactDays => ("contact", "Days without contact"),
+            Self::Undo => ("undo", "Undo an order"),
+            Self::End => ("end", "End the installation"),
         }
     }
 
@@ -81,6 +96,8 @@ impl OrderKind {
             Self::Remove => "This takes back the set and its later terms.",
             Self::File => "Each set in the TOML file is added, or replaces the set with its name.",
             Self::ContactDays => "The cluster keeps granting for this long after its last report.",
+            Self::Undo => "This new order takes an earlier one back. Both stay in the list.",
+            Self::End => "This removes all sets, and voids all codes. Usage is still billed.",
         };
         (if set.is_empty() { label.to_owned() } else { format!("{label}: {set}") }, help)
     }
@@ -133,7 +150,8 @@ impl OrderKind {
                 }
             }
             Self::Renew => fields.extend(end_fields(visit, Some(last()?))),
-            Self::Remove => {}
+            Self::Remove | Self::End => {}
+            Self::Undo => fields.push(visit.field("undo", "Order to undo", "", Input::Required)),
             // A browser can't be given a file back, so the person corrects its text.
             Self::File => fields.push(match sets_text(visit) {
                 Ok(text) => FormField::new("sets", "Text of the sets file", &text, Input::Lines),
@@ -164,6 +182,8 @@ impl OrderKind {
                 contract_end: Some(visit.parse("contract_end")?),
                 maintenance_until: Some(visit.parse("maintenance_until")?),
             }],
+            Self::Undo => vec![OrderChange::Undo(visit.fields.text("undo").to_owned())],
+            Self::End => vec![OrderChange::End],
             Self::Remove => vec![OrderChange::Remove(visit.parse("set")?)],
             Self::File => {
                 let parsed = file::parse_toml(Path::new("the file"), &sets_text(visit)?);

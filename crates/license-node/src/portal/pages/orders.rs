@@ -89,7 +89,11 @@ fn choice_page(installation: &Installation, sets: &[LicenseSet]) -> Page {
     });
     let table = Table::new("changes", &["Set", "Order"], rows)
         .with_empty_text("Licenses come in sets. Begin with a new set.");
-    let others = Block::Buttons([NewSet, File, ContactDays].map(|kind| button(kind, "")).into());
+    let others = Block::Buttons(
+        [NewSet, File, ContactDays, OrderKind::Undo, OrderKind::End]
+            .map(|kind| button(kind, ""))
+            .into(),
+    );
     Page::new(
         installation_title(installation),
         [Section::new("What does the customer order?", [Block::Table(table), others])],

@@ -4,7 +4,7 @@
 mod http;
 mod scale;
 mod three_servers;
-mod year;
+pub(crate) mod year;
 
 use std::fs;
 use std::process::Command;
@@ -12,6 +12,7 @@ use std::process::Command;
 use leasehold_cluster_tests::leasehold_program;
 use leasehold_core::exchange::ReportVerdict::{Accepted, ActivationRefused, Retired};
 use leasehold_core::exchange::{CONTENT_TYPE, EXCHANGE_PATH};
+use leasehold_core::id::NodeId;
 use leasehold_local_cluster::vendor::production_set;
 
 use crate::customer_year::date;
@@ -108,6 +109,33 @@ fn support_sees_that_a_lab_has_replaced_production() {
 }
 
 #[test]
+fn the_end_of_an_installation_reaches_its_retired_cluster() {
+    let vendor = VendorFixture::new();
+    let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
+    vendor.run(&["order", "place", "1", "--reference", "goodbye", "--end", "--yes"]);
+    vendor.run(&["cluster", "retire", &cluster.id().to_string()]);
+    assert!(vendor.run(&["installation", "show", "1"]).contains("keeps its licenses"));
+    cluster.exchange(&vendor);
+    assert_eq!(entitled_units(&cluster), 0);
+    assert_eq!(cluster.exchange(&vendor), Retired);
+}
+
+#[test]
+fn usage_with_a_future_date_is_billed_at_once_and_only_once() {
+    let vendor = VendorFixture::new();
+    let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
+    cluster.add_recognitions(5);
+    cluster.add_recognitions_at(NodeId(1), date("2027-01-20"), 70);
+    for (today, month, expected) in [("2027-01-05", "2026-12", 75), ("2027-02-05", "2027-01", 0)] {
+        year::exchange_on(date(today), &mut cluster, &vendor);
+        let closed = vendor.run_on(date(today), &["statement", "close", month, "--json"]);
+        let statement: serde_json::Value = closed.parse().unwrap();
+        assert_eq!(year::recognitions(statement["rows"].as_array().unwrap()), expected, "{closed}");
+    }
+    assert!(vendor.notices().contains(&"usage_in_future 1".to_owned()));
+}
+
+#[test]
 fn more_days_without_contact_count_only_when_the_cluster_has_them() {
     let vendor = VendorFixture::new();
     let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
@@ -131,7 +159,7 @@ fn a_lost_order_comes_back_even_if_it_needs_several_reports() {
     vendor.license_node.order_sets("large", &["a", "b", "c", "d", "e"].map(set)).unwrap();
     cluster.exchange(&vendor);
     vendor.run(&["restore", &backup]);
-    for expected in ["set back", "set back", ""] {
+    for expected in ["set back", "set back", "recovered"] {
         cluster.exchange(&vendor);
         assert_eq!(vendor.flags(&cluster), expected);
     }
@@ -222,7 +250,11 @@ fn after_a_volume_snapshot_no_order_is_lost_without_a_flag() {
             vendor.run(&["cluster", "reconcile", &cluster.id().to_string()]);
             cluster.exchange(&vendor);
         }
-        assert_eq!(vendor.flags(&cluster), "", "{case:?}");
+        assert_eq!(
+            vendor.flags(&cluster),
+            if new.is_empty() { "recovered" } else { "" },
+            "{case:?}"
+        );
         assert_eq!(entitled_units(&cluster), 20 + case.concat().iter().sum::<u64>(), "{case:?}");
     }
 }

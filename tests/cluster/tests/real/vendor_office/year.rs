@@ -3,10 +3,10 @@
 //!
 //! | customer | what happens |
 //! |---|---|
-//! | Bank | orders more, renews early, is copied for a rehearsal, and is restored from a backup |
+//! | Bank | orders more, has an order undone, renews early, is copied, and is restored |
 //! | Clinic | sends a file every eight weeks, and doesn't renew |
-//! | Dialer | is cut off for eight weeks, and renews after the first reminder |
-//! | Trial | stops reporting when its contract ends |
+//! | Dialer | is cut off for eight weeks, and renews after the first reminder, without maintenance |
+//! | Trial | stops reporting when its contract ends, and leaves |
 //!
 //! The vendor's database is restored, too, and loses an order, reports and a statement.
 
@@ -40,12 +40,16 @@ const EXPECTED_NOTICES: &str = "\
 2027-06-21 Clinic licenses_stop
 2027-08-16 Clinic licenses_stop
 2027-09-13 Bank flag_raised set back
+2027-09-20 Bank flag_raised recovered
 2027-10-04 Clinic contract_ends
 2027-10-04 Dialer contract_ends
 2027-10-11 Clinic licenses_stop
+2027-10-18 Dialer maintenance_ends
 2027-12-06 Clinic licenses_stop
 2027-12-06 Clinic contract_ends
-2027-12-27 Clinic contract_ends";
+2027-12-06 Dialer maintenance_ends
+2027-12-27 Clinic contract_ends
+2027-12-27 Dialer maintenance_ends";
 
 struct Year {
     vendor: VendorFixture,
@@ -58,7 +62,7 @@ struct Year {
     rehearsal_series: String,
 }
 
-pub(super) fn exchange_on(
+pub(crate) fn exchange_on(
     day: Date,
     cluster: &mut LedgerOnlyCluster,
     vendor: &VendorFixture,
@@ -77,7 +81,7 @@ fn month_of(day: Date) -> String {
     day.to_string()[..7].to_owned()
 }
 
-fn recognitions<'a>(rows: impl IntoIterator<Item = &'a Value>) -> i64 {
+pub(super) fn recognitions<'a>(rows: impl IntoIterator<Item = &'a Value>) -> i64 {
     rows.into_iter().map(|row| row["recognitions"].as_i64().unwrap()).sum()
 }
 
@@ -147,6 +151,9 @@ impl Year {
             5 | 34 => {
                 drop(self.run(&format!("order place 2 --reference {week} --units all:cpa=+1")))
             }
+            6 => drop(self.run("order place 5 --reference goodbye --end")),
+            10 => drop(self.run("order place 2 --reference typo --units all:cpa=+100")),
+            12 => drop(self.run("order place 2 --reference sorry --undo typo")),
             20 => self.rehearse(),
             // May is closed by now.
             24 => drop(self.run(&format!("cluster rehearsal {bank} {}", self.rehearsal_series))),

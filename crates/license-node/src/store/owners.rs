@@ -1,0 +1,68 @@
+//! Moves and renames installations. A customer's part of a closed statement stays as it was closed.
+
+use std::collections::BTreeSet;
+
+use anyhow::ensure;
+
+use super::sales::{Customer, Installation};
+use super::{Connection, WriteTransaction, events, statements};
+use crate::calendar::Month;
+use crate::event::Activity;
+use crate::rejection::RejectionKind::Conflict;
+use crate::text::quoted;
+
+pub(crate) async fn change(
+    transaction: &mut WriteTransaction,
+    installation: &Installation,
+    customer: &Customer,
+    name: &str,
+) -> anyhow::Result<()> {
+    let query = sqlx::query("SELECT id FROM installations WHERE customer = $1 AND name = $2");
+    let namesake = query.bind(customer.id).bind(name).fetch_optional(&mut **transaction).await?;
+    let message = format!(
+        "{} has an installation called {} already: give another name",
+        customer.name,
+        quoted(name)
+    );
+    ensure!(namesake.is_none(), Conflict.of("name", message));
+    if let Some(month) = statements::newest_month(transaction).await? {
+        let insert =
+            sqlx::query("INSERT INTO former_owners VALUES ($1, $2, $3) ON CONFLICT DO NOTHING");
+        insert
+            .bind(installation.id)
+            .bind(month.to_string())
+            .bind(installation.customer_id)
+            .execute(&mut **transaction)
+            .await?;
+    }
+    let update = sqlx::query("UPDATE installations SET customer = $2, name = $3 WHERE id = $1");
+    update.bind(installation.id).bind(customer.id).bind(name).execute(&mut **transaction).await?;
+    let event = Activity::InstallationChanged {
+        from_customer: installation.customer.clone(),
+        from_name: installation.name.clone(),
+        customer: customer.name.clone(),
+        name: name.to_owned(),
+    };
+    events::record(transaction, Some(installation.id), &event).await
+}
+
+/// The ids of the clusters that the customer had when `month` was closed.
+pub(crate) async fn clusters_in(
+    connection: &mut Connection,
+    customer: i64,
+    month: Month,
+) -> anyhow::Result<BTreeSet<String>> {
+    let query = sqlx::query_scalar(
+        "SELECT clusters.id FROM clusters JOIN installations ON installations.id = installation \
+         WHERE $1 = coalesce((SELECT former.customer FROM former_owners AS former \
+         WHERE former.installation = installations.id AND last_month >= $2 \
+         ORDER BY last_month LIMIT 1), installations.customer)",
+    );
+    Ok(query
+        .bind(customer)
+        .bind(month.to_string())
+        .fetch_all(connection)
+        .await?
+        .into_iter()
+        .collect())
+}
