@@ -123,9 +123,16 @@ async fn calls_that_lose_their_license_at_healthy_nodes_are_counted() {
     // Only the SDK can tell healthy nodes of a caller who reached none of them.
     scene.engines[0].clone().call(Arc::clone(&scene.use_log), PLENTIFUL, Duration::ZERO).await;
     scene.wait_for_lost_calls(calls).await;
-    // A request that was held back would be granted to nobody, and expire like a lost call.
+    // Until the engines return, the nodes can't tell them from crashed ones.
+    wait_until("the checkouts are abandoned", Duration::from_secs(30), async || {
+        scene.cluster.status(1).await.callers.filter(|callers| callers.abandoned >= calls as u64)
+    })
+    .await;
+    // A request that was held back would be granted to nobody.
     SITES.iter().for_each(|node| scene.cluster.mesh().route(engines_at(1), *node).reset());
     scene.cluster.heal();
+    let Engine::Plain(plain) = &scene.engines[1] else { unreachable!() };
+    plain.renew_lapsed().await;
     scene.witness.note_fault_since(from_ms);
     let verdict = scene.close().await;
     assert_eq!(verdict.lost_calls.shown, verdict.lost_calls.witnessed);

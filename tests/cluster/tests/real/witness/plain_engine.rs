@@ -1,8 +1,8 @@
 //! An engine without the SDK, on the generated gRPC client. It asks node after node under one request
 //! id, and never reports a failure to the cluster. It notes its calls as the SDK does.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use leasehold_client::{ClientConfig, Observer, Use, new_request_id};
@@ -27,6 +27,7 @@ pub(super) struct PlainEngine {
     instance: Vec<u8>,
     observer: Arc<UseObserver>,
     next_guard: AtomicU64,
+    lapsed: Mutex<Vec<PlainLicense>>,
 }
 
 pub(super) struct PlainLicense {
@@ -54,6 +55,7 @@ impl PlainEngine {
             instance: new_request_id().unwrap().to_vec(),
             observer,
             next_guard: AtomicU64::default(),
+            lapsed: Mutex::default(),
         }
     }
 
@@ -99,6 +101,7 @@ impl PlainEngine {
         while tokio::time::timeout(RENEWAL_INTERVAL, &mut end).await.is_err() {
             let left_ms = license.valid_until_ms.saturating_sub(Clock::Steady.now());
             if left_ms == 0 {
+                self.lapsed.lock().unwrap().push(license);
                 return self.observer.on_use(&Use::Lapsed { guard, at_ms: Clock::Steady.now() });
             }
             // An answer after the deadline extends nothing.
@@ -114,6 +117,13 @@ impl PlainEngine {
             if !matches!(answer, None | Some(checkin_answer::Answer::Denied(_))) {
                 return;
             }
+        }
+    }
+
+    pub(super) async fn renew_lapsed(&self) {
+        let lapsed = std::mem::take(&mut *self.lapsed.lock().unwrap());
+        for mut license in lapsed {
+            self.renew(&mut license).await;
         }
     }
 
