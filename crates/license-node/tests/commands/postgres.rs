@@ -92,7 +92,8 @@ fn a_backup_of_either_database_restores_into_both_and_the_replaced_data_is_kept(
     node.type_in("order place 1 --reference lost --contact-days 70");
     let restored = node.type_in("restore backup.db");
     assert_eq!(node.list_orders(), orders);
-    assert_eq!(node.type_in("installation add --customer Bank lab"), "installation 2\n");
+    let added = node.type_in("installation add --customer Bank lab");
+    assert!(added["installation ".len()..].trim().parse::<u64>().unwrap() > 100_000, "{added}");
 
     let kept = restored.split_whitespace().find(|word| word.contains(".before-")).unwrap();
     node.type_in(&format!("--dir file restore {kept}"));
