@@ -19,7 +19,7 @@ receivers:
     webhook_configs:
       - url: https://tickets.example/leasehold
 
-# While a source alert fires, its targets in the same cluster notify nobody.
+# While a source alert fires, it mutes its target alerts in the same cluster.
 inhibit_rules:
   - source_matchers: ['alertname="LeaseholdNoService"']
     target_matchers:

@@ -15,7 +15,7 @@ fn are_hidden() -> bool {
     VARIABLES.iter().all(|(_, saved)| env::var_os(saved).is_some())
 }
 
-/// Starts the program anew in this process, unless that has happened. Call it before any other work.
+/// Re-executes the program, at most once. Call it before any other work.
 pub(crate) fn hide() -> std::io::Result<()> {
     if are_hidden() {
         return Ok(());

@@ -148,7 +148,7 @@ impl Office {
         Ok(installation)
     }
 
-    /// Moves an installation to another customer, or renames it. What is `None` stays.
+    /// Moves an installation to another customer, or renames it. `None` keeps the current value.
     pub(crate) async fn change_installation(
         &self,
         id: i64,
