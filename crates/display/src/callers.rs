@@ -17,8 +17,7 @@ use crate::{
 pub const INEXACT_COUNT_NOTE: &str = "? marks a count that is not exact: it is what the nodes have \
                                       seen, and the true number may differ";
 /// The warning for a list of holders that may be incomplete.
-pub const UNLISTED_CALLS_NOTE: &str =
-    "a node has restarted or lost its lease, so its calls are missing until they have renewed";
+pub const UNLISTED_CALLS_NOTE: &str = "calls that are moving, or whose node has restarted or lost its lease, are missing until they have renewed";
 /// The footnote of a table that has the age of a call, unless ages survive moves.
 pub const CALL_AGE_NOTE: &str =
     "a call's age counts from its arrival at its node, so a call that has moved is older";

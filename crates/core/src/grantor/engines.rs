@@ -56,12 +56,20 @@ impl From<ClientId> for Bearer {
 #[derive(Debug, Default)]
 pub(crate) struct EngineTable {
     slots: BTreeMap<EngineKey, EngineSlot>,
-    /// Each process, and when it was last needed. Slot N is at index N − 1.
-    entries: Vec<Option<(EngineProcess, Moment)>>,
+    /// Slot N is at index N − 1.
+    entries: Vec<Option<EngineEntry>>,
     free_slots: Vec<EngineSlot>,
     next_sweep_index: usize,
     /// The site of each *guest*: an engine that states another site than this node's.
     guest_sites: BTreeMap<EngineSlot, SiteName>,
+}
+
+#[derive(Debug)]
+struct EngineEntry {
+    process: EngineProcess,
+    last_request_at: Moment,
+    /// When a request or a checkout last referred to the entry.
+    needed_at: Moment,
 }
 
 /// How many running checkouts each known engine has. Slot N is at index N − 1.
@@ -81,7 +89,10 @@ impl Grantor {
         let is_crowded = table.slots.len() >= MAX_ENGINES && !table.slots.contains_key(&key);
         let key = if is_crowded { EngineKey { instance: None, ..key } } else { key };
         if let Some(slot) = table.slots.get(&key).copied() {
-            table.touch(now, slot);
+            if let Some(entry) = table.entry_mut(slot) {
+                entry.last_request_at = now;
+                entry.needed_at = now;
+            }
             return slot;
         }
         if table.slots.len() >= 2 * MAX_ENGINES {
@@ -149,16 +160,33 @@ impl CheckoutsByEngine {
 
 impl EngineTable {
     pub(crate) fn get(&self, slot: EngineSlot) -> Option<&EngineProcess> {
-        let (process, _) = self.entries.get(slot.index()?)?.as_ref()?;
-        Some(process)
+        Some(&self.entries.get(slot.index()?)?.as_ref()?.process)
+    }
+
+    /// The addresses of engines without the SDK that have sent a request in the last `within_ms`.
+    pub(crate) fn plain_addresses(
+        &self,
+        now: Moment,
+        within_ms: u64,
+    ) -> impl Iterator<Item = IpAddr> {
+        self.entries
+            .iter()
+            .flatten()
+            .filter(move |entry| {
+                entry.process.sdk_version.as_str().is_empty()
+                    && now.since(entry.last_request_at) <= within_ms
+            })
+            .map(|entry| entry.process.key.address)
     }
 
     pub(crate) fn touch(&mut self, now: Moment, slot: EngineSlot) {
-        if let Some(Some((_, needed_at))) =
-            slot.index().and_then(|index| self.entries.get_mut(index))
-        {
-            *needed_at = now;
+        if let Some(entry) = self.entry_mut(slot) {
+            entry.needed_at = now;
         }
+    }
+
+    fn entry_mut(&mut self, slot: EngineSlot) -> Option<&mut EngineEntry> {
+        self.entries.get_mut(slot.index()?)?.as_mut()
     }
 
     fn insert(&mut self, now: Moment, process: EngineProcess) -> EngineSlot {
@@ -168,7 +196,7 @@ impl EngineTable {
         });
         self.slots.insert(process.key, slot);
         if let Some(entry) = slot.index().and_then(|index| self.entries.get_mut(index)) {
-            *entry = Some((process, now));
+            *entry = Some(EngineEntry { process, last_request_at: now, needed_at: now });
         }
         slot
     }
@@ -178,8 +206,8 @@ impl EngineTable {
         let end = self.entries.len().min(start + MAX_ENGINES_PER_SWEEP);
         self.next_sweep_index = if end < self.entries.len() { end } else { 0 };
         for entry in &mut self.entries[start..end] {
-            if let Some((process, _)) = entry.take_if(|(_, at)| now.since(*at) > max_idle_ms)
-                && let Some(slot) = self.slots.remove(&process.key)
+            if let Some(idle) = entry.take_if(|entry| now.since(entry.needed_at) > max_idle_ms)
+                && let Some(slot) = self.slots.remove(&idle.process.key)
             {
                 self.guest_sites.remove(&slot);
                 self.free_slots.push(slot);

@@ -5,7 +5,8 @@
 //! for safety: the old units of a call that has switched sets or nodes, and those of a checkout
 //! that has expired on the engine's clock but not yet on this one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use crate::activity::{
@@ -49,11 +50,38 @@ impl Grantor {
         process: ProcessId,
         mut request: ActivityRequest,
     ) -> ActivityPage {
+        self.doubt_abandoned_calls(now.steady, &request.verdicts);
         request.verdicts.drain(..).for_each(|call| self.recent_calls.add_verdict(call));
         request.stale_copies.iter().for_each(|copy| self.mark_stale_copy(now.steady, *copy));
         self.observe_standing(now);
         let served_before_restart = self.autonomy.served_before_restart.clone();
         ActivityPage { served_before_restart, ..self.activity.read(now.steady, process, &request) }
+    }
+
+    /// An engine without the SDK reports no failures. If it still runs while one of its checkouts expires at any
+    /// node, it may have missed the grant, or lost the license.
+    fn doubt_abandoned_calls(&mut self, now: Moment, verdicts: &[CallRecord]) {
+        let abandoned: BTreeSet<IpAddr> = verdicts
+            .iter()
+            .filter(|call| call.is_abandoned)
+            .filter_map(|call| call.address)
+            .collect();
+        // An engine that has crashed has been silent for two thirds of the TTL by now.
+        let alive_within_ms = self.catalog.timings().checkout_ttl_ms / 2;
+        if !abandoned.is_empty()
+            && self
+                .engines
+                .plain_addresses(now, alive_within_ms)
+                .any(|address| abandoned.contains(&address))
+        {
+            self.mark_counts_uncertain(now);
+        }
+    }
+
+    fn mark_counts_uncertain(&mut self, now: Moment) {
+        for failure in [CallFailure::Denied, CallFailure::LostLicense] {
+            self.activity.push(now, Activity::Uncertain(failure));
+        }
     }
 
     /// The last denied callers and lost calls that this node knows of.
@@ -96,11 +124,7 @@ impl Grantor {
                 let call = CallRecord { reason, unix_ms, rule, ..call };
                 self.log_failure(now, call, Evidence::Reported { age_ms });
             }
-            ReportedFailure::Omitted => {
-                for failure in [CallFailure::Denied, CallFailure::LostLicense] {
-                    self.activity.push(now.steady, Activity::Uncertain(failure));
-                }
-            }
+            ReportedFailure::Omitted => self.mark_counts_uncertain(now.steady),
             ReportedFailure::Malformed { request } => {
                 self.record_denial(
                     now,

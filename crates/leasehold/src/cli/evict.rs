@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
+use leasehold_display::UNLISTED_CALLS_NOTE;
 use leasehold_display::{format_count, format_duration, new_table, render_table};
 use leasehold_wire::v1;
 use serde::Serialize;
@@ -153,7 +154,7 @@ impl MatchingCalls {
     pub(super) fn warn_if_incomplete(&self) {
         warn_of_silent_nodes(&self.silent_nodes, "their calls are");
         if self.may_lack_calls {
-            print_notice("a node has restarted or lost its lease: its calls count once they renew");
+            print_notice(UNLISTED_CALLS_NOTE);
         }
     }
 

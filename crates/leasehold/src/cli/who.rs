@@ -69,7 +69,7 @@ struct HoldersOutput {
     features: Vec<HeldFeatureRow>,
     /// Nodes that did not answer. Their checkouts are not listed.
     silent_nodes: Vec<u64>,
-    /// A node has restarted or lost its lease. Its calls are missing until they have renewed.
+    /// A node has restarted or lost its lease, or calls are moving. They are missing until they have renewed.
     may_lack_calls: bool,
     /// The sums by tenant and feature. Only with `--by tenant`.
     #[serde(skip_serializing_if = "Option::is_none")]

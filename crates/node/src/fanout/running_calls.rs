@@ -42,7 +42,7 @@ pub struct ClusterCalls {
     pub groups: BTreeMap<(TenantId, Option<ClientId>), CallGroup>,
     /// Members that did not answer. Their calls are missing.
     pub silent_nodes: Vec<u64>,
-    /// A node has restarted or lost its lease. Its calls are missing until they have renewed.
+    /// A node has restarted or lost its lease, or calls are moving. They are missing until they have renewed.
     pub may_lack_calls: bool,
     /// Several nodes may have seen the same kind of request.
     #[serde(default)]
@@ -129,6 +129,7 @@ pub(super) async fn scan_checkouts(
     let mut engines: BTreeMap<EngineSlot, Option<EngineProcess>> = BTreeMap::new();
     let mut from = Some(0);
     let mut epoch = None;
+    let mut may_lack_calls = false;
     while let Some(position) = from {
         let page = context.grantor.read_checkouts(position).await.ok()?;
         let slots: BTreeSet<EngineSlot> =
@@ -142,8 +143,9 @@ pub(super) async fn scan_checkouts(
         }
         from = page.next;
         epoch = page.epoch;
+        may_lack_calls |= page.has_moving_calls;
     }
-    let may_lack_calls = context
+    may_lack_calls |= context
         .consensus
         .read(|replica| replica.ledger.may_have_unlisted_calls(context.node, epoch));
     Some(FinishedScan { engines, may_lack_calls })

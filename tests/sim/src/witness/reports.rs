@@ -98,6 +98,7 @@ impl ClusterReports {
             // The calls of these engines fit on one page. Their ages are not judged here.
             let page = grantor.read_checkout_page(Default::default(), 0);
             is_complete &= !cluster.replica.ledger.may_have_unlisted_calls(node.id, page.epoch);
+            is_complete &= !page.has_moving_calls;
             for checkout in page.checkouts {
                 let address = match self.mutation {
                     Some(CountingMutation::EnginesMerged) => Some(engine_address(0)),

@@ -45,6 +45,10 @@ struct PendingHandOver {
 }
 
 impl OutgoingMoves {
+    pub(crate) fn has_departing(&self) -> bool {
+        !self.departing.is_empty()
+    }
+
     /// Checks that every checkout which the ledger was asked to move is marked as departing. The
     /// running time is proportional to the number of departing checkouts. That matters because the
     /// grantor serves no request meanwhile.

@@ -37,6 +37,8 @@ pub struct CheckoutPage {
     pub next: Option<usize>,
     /// The lease under which these checkouts run.
     pub epoch: Option<Epoch>,
+    /// Calls are on their way to or from this node, and no node may list them at this moment.
+    pub has_moving_calls: bool,
 }
 
 impl Ledger {
@@ -69,6 +71,12 @@ impl Grantor {
                 .since(checkout.issued_at)
                 .max(checkout.origin.tag.age_ms(clock_ms).unwrap_or(0)),
         });
-        CheckoutPage { checkouts: checkouts.collect(), next, epoch: self.lease.epoch() }
+        let has_moving_calls = self.moves.len() > 0 || self.outgoing_moves.has_departing();
+        CheckoutPage {
+            checkouts: checkouts.collect(),
+            next,
+            epoch: self.lease.epoch(),
+            has_moving_calls,
+        }
     }
 }

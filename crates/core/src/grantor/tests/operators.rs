@@ -4,7 +4,7 @@
 use core::net::IpAddr;
 
 use super::harness::*;
-use crate::activity::{Activity, ActivityRequest, CallFailure, Evidence, StaleCopy};
+use crate::activity::{Activity, ActivityRequest, CallFailure, CallRecord, Evidence, StaleCopy};
 use crate::grantor::message::{CheckoutItem, DenialKind, GrantorResponse};
 use crate::grantor::{EngineKey, EngineSlot};
 use crate::id::{ClientId, EngineId, NodeId, ProcessId};
@@ -187,4 +187,45 @@ fn the_report_counts_running_checkouts_of_engines_at_other_sites() {
     let engine = register(&mut fixture, "192.0.2.1", 4);
     fixture.submit(CheckoutItem { engine, ..item_for_client(1, 4) });
     assert_eq!((fixture.grantor.status().running, guests(&fixture).len()), (1, 0));
+}
+
+#[test]
+fn a_list_says_that_it_lacks_a_call_that_is_moving() {
+    let mut fixture = grantor_with_units(9);
+    let receipt = fixture.expect_granted(1, &[("cpa", 1)]);
+    let listed = |fixture: &GrantorFixture| {
+        let page = fixture.grantor.read_checkout_page(fixture.now().steady, 0);
+        (page.checkouts.len(), page.has_moving_calls)
+    };
+    assert_eq!(listed(&fixture), (1, false));
+    fixture.is_connected = false;
+    fixture.hand_over(&receipt, 2);
+    assert_eq!(listed(&fixture), (0, true));
+}
+
+#[test]
+fn an_abandoned_checkout_of_a_running_engine_without_the_sdk_may_be_a_failure() {
+    for (sdk_version, is_alive, is_uncertain) in
+        [("", true, true), ("", false, false), ("0.3.0", true, false)]
+    {
+        let mut fixture = grantor_with_units(9);
+        let key = EngineKey { client: ClientId(1), address: [192, 0, 2, 1].into(), instance: None };
+        let engine = fixture.grantor.register_engine(fixture.now().steady, key, None, sdk_version);
+        fixture.submit(CheckoutItem { engine, ..item_for_client(1, 1) });
+        fixture.advance(AFTER_EXPIRY_MS);
+        if is_alive {
+            fixture.grantor.register_engine(fixture.now().steady, key, None, sdk_version);
+        }
+        let verdicts = read_activity(&mut fixture, ActivityRequest::default())
+            .into_iter()
+            .filter_map(|activity| {
+                let Activity::Failed { call, .. } = activity else { return None };
+                Some(CallRecord { is_abandoned: true, ..CallRecord::clone(&call) })
+            });
+        let log = read_activity(
+            &mut fixture,
+            ActivityRequest { verdicts: verdicts.collect(), ..Default::default() },
+        );
+        assert_eq!(log.contains(&Activity::Uncertain(CallFailure::Denied)), is_uncertain);
+    }
 }
