@@ -26,6 +26,7 @@ vendor: tools ## Days with a vendor that can't always be reached; note the resul
 
 witness: tools ## The cluster's numbers against what engines saw; note the results (SEEDS=100000)
 	$(STAGE) "witness, $(SEEDS) seeds" $(SIMULATOR) --witness 0..$(SEEDS) --results $(RESULTS)/witness.json
+	$(STAGE) "burst sets" $(SIMULATOR) --witness 1000000000..$$((1000000000 + $(SEEDS) / 10))
 
 callers: tools ## The callers that each fault costs, in a tenth of the seeds; note the results (SEEDS=100000)
 	$(STAGE) "service" $(SIMULATOR) --service 0..$$(($(SEEDS) / 10)) --results $(RESULTS)/service.json

@@ -212,7 +212,9 @@ paths:
     get:
       operationId: getStatementCsv
       summary: Shows the statement of a closed month as CSV
-      parameters: [{ $ref: "#/components/parameters/OfCustomer" }]
+      parameters:
+        - { $ref: "#/components/parameters/OfCustomer" }
+        - { name: by_set, in: query, description: "If true, the rows of `sets`", schema: { type: boolean } }
       responses:
         "200": { description: UTF-8 with a byte order mark, content: { text/csv: { schema: { type: string } } } }
         default: { $ref: "#/components/responses/Error" }
@@ -278,7 +280,7 @@ components:
     ClusterId: { type: string, pattern: "^[0-9a-fA-F]{32}$" }
     Month: { type: string, pattern: "^(19[7-9][0-9]|[2-9][0-9]{3})-(0[1-9]|1[0-2])$" }
     Day: { type: string, format: date, pattern: "^(19[7-9][0-9]|[2-9][0-9]{3})-(0[1-9]|1[0-2])-(0[1-9]|[12][0-9]|3[01])$" }
-    SetKind: { type: string, enum: [production, backup] }
+    SetKind: { type: string, enum: [production, backup, burst], description: "Usage and `rows` count the work of burst sets as production" }
 
     NewCustomer:
       type: object
@@ -537,6 +539,7 @@ components:
         preview: { type: boolean }
         customer: { type: string, description: Present if this is one customer's part }
         rows: { type: array, items: { $ref: "#/components/schemas/StatementRow" } }
+        sets: { type: array, items: { $ref: "#/components/schemas/SetRow" } }
         unreported: { type: array, items: { $ref: "#/components/schemas/UnreportedCluster" } }
     Account:
       description: The names are those at the time of closing
@@ -553,6 +556,17 @@ components:
         - { $ref: "#/components/schemas/Account" }
         - { $ref: "#/components/schemas/Counts" }
         - { type: object, required: [period], properties: { period: { type: string, enum: [this month, earlier] } } }
+    SetRow:
+      description: The work of `rows` by license set, and the use of burst sets above the bought units
+      allOf:
+        - { $ref: "#/components/schemas/StatementRow" }
+        - type: object
+          required: [set, burst_seconds, burst_peak_sum]
+          properties:
+            set: { type: [string, "null"], description: Null if the cluster has not named the set }
+            burst_seconds: { type: integer, format: int64, description: Units multiplied by seconds }
+            burst_peak_sum: { type: integer, format: int64, description: The sum of the daily peaks }
+            burst_peaks: { type: object, description: The peak of each day, additionalProperties: { type: integer, format: int64 } }
     UnreportedCluster:
       description: It has not reported since the month ended, so more usage may follow
       allOf:

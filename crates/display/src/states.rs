@@ -99,6 +99,11 @@ impl SiteState {
     }
 }
 
+#[must_use]
+pub fn describe_burst_limit(limit: u64) -> String {
+    if limit == 0 { "turned off".to_owned() } else { format!("limited to {limit}") }
+}
+
 /// The kind of a license set on the command line.
 #[must_use]
 pub fn set_kind_name(kind: SetKind) -> &'static str {
@@ -106,6 +111,7 @@ pub fn set_kind_name(kind: SetKind) -> &'static str {
         SetKind::Unspecified => "unknown",
         SetKind::Production => "production",
         SetKind::Backup => "backup",
+        SetKind::Burst => "burst",
     }
 }
 
@@ -114,7 +120,7 @@ pub fn set_kind_name(kind: SetKind) -> &'static str {
 pub fn set_kind_label(kind: SetKind) -> &'static str {
     match kind {
         SetKind::Unspecified => "production",
-        SetKind::Production | SetKind::Backup => set_kind_name(kind),
+        SetKind::Production | SetKind::Backup | SetKind::Burst => set_kind_name(kind),
     }
 }
 

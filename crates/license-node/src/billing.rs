@@ -16,6 +16,7 @@ use leasehold_types::names::FeatureId;
 use serde::{Deserialize, Serialize};
 
 use crate::calendar::Month;
+use crate::set_billing::SetRow;
 
 /// Recognitions, syntheses and results of call progress analysis. A credit is negative.
 pub(crate) type Counts = [i64; 3];
@@ -34,6 +35,9 @@ pub(crate) struct Statement {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) customer: Option<String>,
     pub(crate) rows: Vec<StatementRow>,
+    /// The same work by license set, and the use of burst sets. Statements that 0.3 has closed lack it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) sets: Vec<SetRow>,
     pub(crate) unreported: Vec<UnreportedCluster>,
 }
 
@@ -66,13 +70,19 @@ pub(crate) struct UnreportedCluster {
     pub(crate) last_report: Timestamp,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Period {
     #[serde(rename = "this month")]
     ThisMonth,
     /// Late usage, usage without a day, and corrections of earlier statements.
     #[serde(rename = "earlier")]
     Earlier,
+}
+
+impl StatementRow {
+    pub(crate) fn counts(&self) -> Counts {
+        [self.recognitions, self.syntheses, self.cpa_results]
+    }
 }
 
 impl Period {
@@ -107,7 +117,7 @@ impl BilledTotals {
                 billed.drain(..).map(|(feature, kind, counts)| ((feature, kind), counts)).collect();
             for row in rows {
                 let sum = sums.entry((row.feature.clone(), row.kind)).or_default();
-                *sum = plus(*sum, [row.recognitions, row.syntheses, row.cpa_results]);
+                *sum = plus(*sum, row.counts());
             }
             billed.extend(sums.into_iter().map(|((feature, kind), sum)| (feature, kind, sum)));
         }
@@ -158,15 +168,15 @@ impl BilledTotals {
 }
 
 /// Saturates, so that absurd numbers from one cluster can't fail the statement of all.
-pub(crate) fn plus(left: Counts, right: Counts) -> Counts {
+pub(crate) fn plus<const N: usize>(left: [i64; N], right: [i64; N]) -> [i64; N] {
     std::array::from_fn(|index| left[index].saturating_add(right[index]))
 }
 
-fn lower(left: Counts, right: Counts) -> Counts {
+pub(crate) fn lower<const N: usize>(left: [i64; N], right: [i64; N]) -> [i64; N] {
     std::array::from_fn(|index| left[index].min(right[index]))
 }
 
-fn minus(left: Counts, right: Counts) -> Counts {
+pub(crate) fn minus<const N: usize>(left: [i64; N], right: [i64; N]) -> [i64; N] {
     std::array::from_fn(|index| left[index].saturating_sub(right[index]))
 }
 

@@ -38,8 +38,8 @@ impl fmt::Display for UnitChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { kind, feature, before, after, from, to } = self;
         let verb = if after > before { "gains" } else { "loses" };
-        let backup = if *kind == SetKind::Backup { "backup " } else { "" };
-        write!(f, "{verb}  {backup}{feature}: {before} → {after} units, {from} to {to}")
+        let kind = if *kind == SetKind::Production { String::new() } else { format!("{kind} ") };
+        write!(f, "{verb}  {kind}{feature}: {before} → {after} units, {from} to {to}")
     }
 }
 

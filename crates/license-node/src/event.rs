@@ -161,8 +161,8 @@ impl ClusterFlag {
                  if that lasts for two days, enter the missing orders and run `cluster reconcile`"
             }
             Self::NeedsUpgrade => {
-                "is too old for an unlimited autonomy, so it rejects its entitlement: ask the \
-                 customer to upgrade to Leasehold 0.4, or order the sets without that autonomy"
+                "is too old for an unlimited autonomy or a burst set, so it rejects its entitlement: ask the \
+                 customer to upgrade to Leasehold 0.4, or order without them"
             }
             Self::OrdersRecovered => {
                 "has brought back lost orders without their references, so orders for more or fewer units \

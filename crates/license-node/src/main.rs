@@ -39,6 +39,7 @@ mod portal;
 mod rejection;
 mod serve;
 mod service;
+mod set_billing;
 mod sign;
 mod statement_csv;
 mod store;

@@ -9,7 +9,7 @@ use leasehold_types::names::{FeatureId, SetName};
 use crate::calendar::add_days;
 use crate::issuer::{RENEWAL_OVERLAP_DAYS_MAX, order_name};
 
-/// Production and backup units of a feature are counted apart.
+/// Production, backup and burst units of a feature are counted apart.
 pub(crate) type FeatureKey<'a> = (SetKind, &'a FeatureId);
 
 pub(crate) struct UnitCalendar<'a> {

@@ -102,6 +102,7 @@ mod tests {
                 counted,
                 day: None,
                 by_tenant: Default::default(),
+                by_set: Default::default(),
             };
             assert_eq!(self.journal.add_report(report), AddReportOutcome::Added);
         }

@@ -182,6 +182,7 @@ fn reports() -> [Report; 3] {
         usage: Vec::new(),
         backup: Vec::new(),
         holders: Vec::new(),
+        sets: Vec::new(),
         earlier: Vec::new(),
         days: Vec::new(),
         engines: Vec::new(),
@@ -200,6 +201,7 @@ fn reports() -> [Report; 3] {
     let usage = vec![row("asr.tier1", 81_234)];
     let full = Report {
         holders: Vec::new(),
+        sets: Vec::new(),
         seq: 42,
         serial: 12,
         from: "2026-12-21".parse().ok(),

@@ -207,8 +207,7 @@ impl SimWorld {
     pub(crate) fn count_command(&mut self, command: &Command, outcome: &CommandOutcome) {
         let kind = match (command, outcome) {
             (Command::Freeze { node, .. }, CommandOutcome::Done) => {
-                let lease = self.raft.ledger.node(*node).and_then(|node| node.lease.as_ref());
-                let is_isolated = lease.is_some_and(|lease| lease.is_isolated);
+                let is_isolated = self.raft.ledger.is_isolated(*node);
                 if is_isolated { "node marked as isolated" } else { "lease ended" }
             }
             (Command::Allocate { .. }, _) => {
@@ -249,6 +248,7 @@ impl SimWorld {
                 | Command::RecordConfiguration { .. }
                 | Command::ConfirmStopped { .. }
                 | Command::RecordBackup
+                | Command::CountBurstUse { .. }
                 | Command::RevokeCertificate { .. }
                 | Command::Holder { .. }
                 | Command::RecordMemberChange { .. }

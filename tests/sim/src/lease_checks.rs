@@ -73,6 +73,7 @@ impl SimWorld {
             | Command::RecordConfiguration { .. }
             | Command::ConfirmStopped { .. }
             | Command::RecordBackup
+            | Command::CountBurstUse { .. }
             | Command::RevokeCertificate { .. }
             | Command::Holder { .. }
             | Command::RecordMemberChange { .. }

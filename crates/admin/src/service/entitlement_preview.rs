@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 
 use leasehold_core::analysis::shortfall::units_on;
-use leasehold_core::entitlement::{ANY_SITE, Date, LicenseSet, SetKind};
+use leasehold_core::entitlement::{ANY_SITE, Date, LicenseSet};
 use leasehold_core::id::{SetName, SiteName};
 use leasehold_core::ledger::cloud::ContactState;
 use leasehold_core::ledger::{ExpiryKind, Ledger};
@@ -49,7 +49,7 @@ fn reduction_warnings(old: &[LicenseSet], new: &[LicenseSet], today: Date) -> Ve
     let old_units = units_on(old, today, ExpiryKind::Contract).into_iter();
     let warnings = old_units.filter_map(|((kind, feature), old_count)| {
         let new_count = new_units.get(&(kind, feature.clone())).copied().unwrap_or(0);
-        let kind = if kind == SetKind::Backup { " in backup sets" } else { "" };
+        let kind = sets::kind_suffix(kind);
         (new_count < old_count).then(|| {
             format!(
                 "from today on, there are {new_count} units of {feature}{kind}, and not {old_count} as before"
@@ -170,7 +170,7 @@ mod tests {
         assert!(!text.contains("as before") && !text.contains("no set main-2026"), "{text}");
 
         let misspelled = LicenseSet {
-            kind: SetKind::Backup,
+            kind: leasehold_core::entitlement::SetKind::Backup,
             covers: vec!["esat".parse().unwrap(), "east".parse().unwrap()],
             ..production_set("spare", "2026-01-01", "2027-12-31", 10)
         };

@@ -1,6 +1,10 @@
 //! The license sets, as the operators' API shows them.
 
+use std::collections::BTreeMap;
+
+use leasehold_core::entitlement::Date;
 use leasehold_core::entitlement::{LicenseSet, SetKind};
+use leasehold_core::exchange::SetCounts;
 use leasehold_core::ledger::{Ledger, SetRecord, SetState};
 use leasehold_wire::v1;
 
@@ -52,6 +56,8 @@ fn wire_set(ledger: &Ledger, set: &LicenseSet) -> v1::LicenseSet {
         contract_end: set.contract_end.to_string(),
         maintenance_until: set.maintenance_until.to_string(),
         features: features.collect(),
+        limit: ledger.burst_limit(set),
+        burst_use: Vec::new(),
     }
 }
 
@@ -59,5 +65,44 @@ pub(crate) fn wire_set_kind(kind: SetKind) -> v1::SetKind {
     match kind {
         SetKind::Production => v1::SetKind::Production,
         SetKind::Backup => v1::SetKind::Backup,
+        SetKind::Burst => v1::SetKind::Burst,
     }
+}
+
+/// Gives each burst set one row for each feature, with its use in the month of `today`.
+pub(crate) fn add_burst_use(sets: &mut [v1::LicenseSet], ledger: &Ledger, today: Date) {
+    let mut sums: BTreeMap<(&str, &str), SetCounts> = BTreeMap::new();
+    for ((day, pool), counts) in ledger.burst_days() {
+        if day.first_of_month() == today.first_of_month() {
+            sums.entry((pool.set.as_str(), pool.feature.as_str())).or_default().add(&counts);
+        }
+    }
+    let month = &today.to_string()[.."2026-12".len()];
+    for set in sets.iter_mut().filter(|set| set.kind() == v1::SetKind::Burst) {
+        let rows = set.features.iter().map(|line| {
+            let counts = sums.get(&(&set.name, &line.feature)).copied().unwrap_or_default();
+            wire_burst_use(month, &set.name, &line.feature, counts)
+        });
+        set.burst_use = rows.collect();
+    }
+}
+
+pub(crate) fn wire_burst_use(
+    period: &str,
+    set: &str,
+    feature: &str,
+    counts: SetCounts,
+) -> v1::BurstUse {
+    v1::BurstUse {
+        period: period.to_owned(),
+        set: set.to_owned(),
+        feature: feature.to_owned(),
+        unit_seconds: counts.burst_seconds,
+        peak: counts.burst_peak,
+    }
+}
+
+/// What to say after a feature, if its units are not those of production sets.
+pub(crate) fn kind_suffix(kind: SetKind) -> String {
+    if kind == SetKind::Production { String::new() } else { format!(" in {kind} sets") }
 }

@@ -26,6 +26,7 @@ use leasehold_wire::v1::usage_server::Usage;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
+use super::sets::wire_burst_use;
 use crate::service::sets::wire_set_kind;
 
 /// How long the totals wait for spooled reports. The command line waits 10 s for the answer.
@@ -94,7 +95,18 @@ impl Usage for UsageService {
             })
         });
         let days = rows.collect();
-        Ok(Response::new(v1::UsageByDayResponse { days }))
+        let burst_use = self.context.consensus.read(|replica| {
+            let days = replica
+                .ledger
+                .burst_days()
+                .into_iter()
+                .filter(|((day, _), _)| range.contains(Some(*day)));
+            days.map(|((day, pool), counts)| {
+                wire_burst_use(&day.to_string(), pool.set.as_str(), pool.feature.as_str(), counts)
+            })
+            .collect()
+        });
+        Ok(Response::new(v1::UsageByDayResponse { days, burst_use }))
     }
 
     /// Recovers the usage of a dead node: aggregates the journal that an operator has read from its

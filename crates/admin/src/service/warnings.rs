@@ -258,7 +258,7 @@ fn describe_shortfall(shortfall: &Shortfall, today: Date) -> String {
     let sets = sets.join(", ");
     let term_name = term.as_str();
     let units = missing.iter().map(|((kind, feature), (missing, before))| {
-        let kind = if *kind == SetKind::Backup { " in backup sets" } else { "" };
+        let kind = super::sets::kind_suffix(*kind);
         let part = if missing == before { "all ".to_owned() } else { format!("{missing} of ") };
         format!("{part}{before} units of {feature}{kind}")
     });

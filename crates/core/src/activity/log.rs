@@ -288,6 +288,7 @@ fn estimate_bytes(activity: &Activity) -> usize {
     let heap_bytes = match activity {
         Activity::Granted { requests, .. } => requests.len() * size_of::<CallKey>(),
         Activity::Failed { .. } => CALL_RECORD_BYTES,
+        Activity::RanElsewhere(_) => size_of::<super::MovedCall>(),
         Activity::Stopped { calls, .. } => calls.len() * size_of::<LeftCall>(),
         Activity::InUse { .. }
         | Activity::Standing(_)

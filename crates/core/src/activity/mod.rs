@@ -231,6 +231,18 @@ pub enum Activity {
         checkout: CheckoutId,
         from: NodeId,
     },
+    /// Follows `TakenOver` in a cluster with burst sets, which needs format level 4.
+    RanElsewhere(Box<MovedCall>),
+}
+
+/// What a call has used at its former node, and when.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MovedCall {
+    pub key: CallKey,
+    pub from: NodeId,
+    pub units: Vec<(PoolId, u64)>,
+    pub began_ago_ms: u64,
+    pub ended_ago_ms: u64,
 }
 
 /// A running call of a node that has stopped. It is in use until it moves, ends or expires.

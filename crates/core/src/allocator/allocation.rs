@@ -35,6 +35,9 @@ const MIN_RECALL_INTERVAL_MS: u64 = 250;
 /// A leader commits heartbeats all the time. If it has committed nothing for one heartbeat interval
 /// plus this time, another node may be the leader.
 const MAX_COMMIT_LATENCY_MS: u64 = 500;
+/// A caller waits this long for recalled units before it gets burst units. That leaves time for a commit, even if it
+/// has asked not to wait.
+const MAX_WAIT_BEFORE_BURST_MS: u64 = 200;
 
 /// Recalls that are in flight or were answered recently, by the node that was asked and the pool.
 pub(super) type RecentRecalls = BTreeMap<(NodeId, PoolId), RecallState>;
@@ -147,6 +150,11 @@ impl Allocator {
         let mut remaining_headroom = request.headroom_units;
         let mut draws = Vec::new();
         for pool in drawable_pools(ledger, node, request) {
+            if ledger.is_burst(pool)
+                && (remaining_need == 0 || !self.may_burst(ledger, node, request))
+            {
+                continue;
+            }
             let available = self.available_reserve(ledger, node, request.waited_ms, pool);
             // Permits of a call that has just ended may come back in an entry that is not applied
             // yet. So ask for all that are needed, and let the ledger give what it has by then.
@@ -168,6 +176,20 @@ impl Allocator {
             }
         }
         draws
+    }
+
+    /// Whether each other node has just said that it has no idle bought units for this request, or time is running out.
+    fn may_burst(&self, ledger: &Ledger, requester: NodeId, request: &AllocationRequest) -> bool {
+        let has_none = |node, pool| {
+            !ledger.has_drawn(node, pool)
+                || self.recalls.get(&(node, pool)).is_some_and(|recall| !recall.expects_units)
+        };
+        let mut bought =
+            drawable_pools(ledger, requester, request).filter(|pool| !ledger.is_burst(*pool));
+        request.waited_ms >= MAX_WAIT_BEFORE_BURST_MS
+            || bought.all(|pool| {
+                self.other_live_nodes(ledger, requester).all(|(node, _)| has_none(node, pool))
+            })
     }
 
     /// The reserve that the site of `node` may draw from, minus the units that are held back for
@@ -207,6 +229,7 @@ impl Allocator {
             now.steady <= self.leadership_confirmed_at + confirmation_valid_ms;
         let can_draw = |request: &AllocationRequest| {
             drawable_pools(ledger, node, request)
+                .filter(|pool| !ledger.is_burst(*pool) || self.may_burst(ledger, node, request))
                 .any(|pool| self.available_reserve(ledger, node, request.waited_ms, pool) > 0)
         };
         if !is_leadership_confirmed || requests.iter().any(can_draw) {
@@ -276,7 +299,10 @@ impl Allocator {
         };
         // Units in the reserve can be drawn later, even if they are held back for other nodes now.
         let mut expects_units = pools.iter().any(has_reserve);
-        for pool in &pools {
+        for pool in pools
+            .iter()
+            .filter(|pool| !ledger.is_burst(**pool) || ledger.reserve(**pool).get() < missing_units)
+        {
             let recall = Recall { pool: *pool, units: missing_units, waited_ms: request.waited_ms };
             expects_units |= self.recall_idle_units(now, ledger, node, recall, outgoing);
         }

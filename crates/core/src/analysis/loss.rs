@@ -277,7 +277,9 @@ impl<'a> LossScenario<'a> {
             impact.withheld += withheld.get(id).copied().unwrap_or(0);
             match sets.get(&pool.spec.set).map(|set| set.kind) {
                 Some(SetKind::Backup) => impact.backup = impact.backup.saturating_add(free),
-                Some(SetKind::Production) | None => impact.free = impact.free.saturating_add(free),
+                Some(SetKind::Production | SetKind::Burst) | None => {
+                    impact.free = impact.free.saturating_add(free)
+                }
             }
         }
         impacts

@@ -36,6 +36,7 @@ use crate::ledger::command::{ActionOutcome, AllocationAction};
 use crate::ledger::{NodeView, is_default};
 use crate::time::{Moment, Timings};
 use crate::units::Units;
+use crate::usage::SetUsage;
 use crate::usage::UsageCounts;
 
 /// A correlation id that matches a deferred response to its request. The caller chooses it.
@@ -92,6 +93,7 @@ pub struct FeatureWork {
 pub struct AttributedUsage {
     pub tenant: TenantId,
     pub counted: UsageCounts,
+    pub by_set: SetUsage,
     /// Features in the report that the checkout does not have. Their work is not counted.
     pub unknown_features: Vec<FeatureId>,
 }

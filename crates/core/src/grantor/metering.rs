@@ -65,6 +65,9 @@ impl UsageMeter {
             if let Some((feature, kind)) = catalog.billing_key(pool) {
                 self.by_feature.add(tenant, feature, kind, &counts);
             }
+            if let Some(pool) = catalog.named_pool(pool) {
+                self.by_feature.by_set.add_work(pool, &counts);
+            }
         }
     }
 }
@@ -80,6 +83,7 @@ impl Grantor {
     pub fn put_back_usage(&mut self, usage: &MeteredUsage) {
         self.meter.by_feature.counted.add_all(&usage.counted);
         self.meter.by_feature.by_tenant.add_all(&usage.by_tenant);
+        self.meter.by_feature.by_set.add_all(&usage.by_set);
     }
 
     /// Creates counters for the features of a catalog. Counters last as long as the process. Their
@@ -252,6 +256,11 @@ impl Grantor {
                 .plus(&CounterValues::single(UsageCounter::Syntheses, work.syntheses))
                 .plus(&CounterValues::single(UsageCounter::CpaResults, work.cpa_results));
             attributed.counted.add(&work.feature, kind, &counts);
+            let mut pools =
+                receipt.lines.iter().filter_map(|line| self.catalog.named_pool(line.pool));
+            if let Some(pool) = pools.find(|pool| pool.feature == work.feature) {
+                attributed.by_set.add_work(pool, &counts);
+            }
         }
         Ok(attributed)
     }

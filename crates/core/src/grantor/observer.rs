@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use crate::activity::{
     Activity, ActivityPage, ActivityRequest, CallFailure, CallKey, CallOutcome, CallRecord,
-    Evidence, LeftCall, NodeStanding, Repeat, SURPLUS_GRANT_MS, StaleCopy,
+    Evidence, LeftCall, MovedCall, NodeStanding, Repeat, SURPLUS_GRANT_MS, StaleCopy,
 };
 use crate::grantor::calls::checkout_table::{CheckoutOrigin, CheckoutState, CheckoutUsage};
 use crate::grantor::lease::granting_right::GrantingRight;
@@ -179,6 +179,37 @@ impl Grantor {
         if is_news && self.has_claims {
             self.activity.push(now, Activity::CheckedIn { checkout: id, from });
         }
+    }
+
+    /// Logs that a moving checkout continues here. Its former node may have failed, so the bill for burst units also
+    /// needs to know since when the call has run.
+    pub(crate) fn observe_takeover(&mut self, now: Moment, checkout: CheckoutId) {
+        let Some(moved) = self.moves.get(checkout) else { return };
+        let from = moved.receipt.node;
+        self.activity.push(now, Activity::TakenOver { checkout, from });
+        if !self.catalog.directory.has_burst_sets() {
+            return;
+        }
+        let renewed_ago_ms = now.since(moved.started_at) + moved.age_ms;
+        let call_age_ms =
+            self.ledger_clock.read(now).and_then(|clock_ms| moved.receipt.tag.age_ms(clock_ms));
+        let call = MovedCall {
+            key: checkout.into(),
+            from,
+            units: moved
+                .receipt
+                .lines
+                .iter()
+                .map(|line| (line.pool.whole(), line.units.get()))
+                .collect(),
+            began_ago_ms: renewed_ago_ms.max(call_age_ms.unwrap_or(0)),
+            ended_ago_ms: if moved.has_call_ended {
+                renewed_ago_ms.saturating_sub(moved.uncounted_ms)
+            } else {
+                0
+            },
+        };
+        self.activity.push(now, Activity::RanElsewhere(Box::new(call)));
     }
 
     pub(crate) fn add_in_use(&mut self, now: Moment, tenant: TenantId, lines: &[ReceiptLine]) {

@@ -35,6 +35,7 @@ use crate::id::{
 use crate::tenants::CallTag;
 use crate::time::Timings;
 use crate::units::Units;
+use crate::usage::history::BurstSecond;
 use crate::usage::journal::DroppedSegments;
 use crate::usage::{EngineReport, Segment};
 
@@ -212,6 +213,8 @@ pub enum Command {
     Holder { node: NodeId, step: HolderStep },
     /// All nodes reject this client certificate from now on. `holder` is for the event log.
     RevokeCertificate { id: CertificateId, holder: ShortText },
+    /// Adds burst use to the days of the customer's calendar, except for seconds that were counted before.
+    CountBurstUse { seconds: Vec<(Date, BurstSecond)> },
 }
 
 impl Command {

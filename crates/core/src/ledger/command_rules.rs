@@ -5,6 +5,7 @@ use super::command::{AllocationAction, Command, MemberChange};
 use super::{HolderStep, Level, TenantCommand, is_default};
 use crate::id::NodeId;
 use crate::tenants::EngineFilter;
+use crate::usage::EngineReport;
 use crate::usage::{Segment, UsageCounter};
 
 /// Who may ask the leader to commit a command.
@@ -53,6 +54,7 @@ impl Command {
             | Self::FinishTimingsChange { .. } => (1, Leader, false),
             // Parser version N was introduced with format level N.
             Self::InstallEntitlement { parser, .. } => (*parser, AnyNode, true),
+            Self::Place { placement, .. } if placement.limit.is_some() => (4, AnyNode, true),
             Self::SetTimings { .. }
             | Self::Place { .. }
             | Self::Activate { .. }
@@ -75,9 +77,9 @@ impl Command {
             Self::ConfirmStopped { .. } | Self::RecordBackup => (4, AnyNode, false),
             Self::RevokeCertificate { .. } => (4, AnyNode, true),
             Self::AggregateUsage { node, segment } => (segment.level(), Node(*node), false),
+            Self::CountBurstUse { .. } => (4, Leader, false),
             Self::CountReports { node, reports } => {
-                let has_tenants = reports.iter().any(|report| !report.by_tenant.is_empty());
-                (if has_tenants { 3 } else { 2 }, Node(*node), false)
+                (reports.iter().map(EngineReport::level).max().unwrap_or(2), Node(*node), false)
             }
             Self::Announce { node, announcement } => {
                 let level = if announcement.has_stale_start_flag { 2 } else { 1 };
@@ -159,7 +161,7 @@ impl HolderStep {
 
 impl Segment {
     fn level(&self) -> u32 {
-        if self.counted.sum().get(UsageCounter::DeniedByFailure) > 0 {
+        if self.counted.sum().get(UsageCounter::DeniedByFailure) > 0 || !self.by_set.is_empty() {
             4
         } else if !self.by_tenant.is_empty() {
             3
@@ -167,6 +169,18 @@ impl Segment {
             2
         } else {
             1
+        }
+    }
+}
+
+impl EngineReport {
+    fn level(&self) -> u32 {
+        if !self.by_set.is_empty() {
+            4
+        } else if !self.by_tenant.is_empty() {
+            3
+        } else {
+            2
         }
     }
 }

@@ -58,6 +58,7 @@ pub use leases::timings_change::TimingsChange;
 pub use leases::unlimited::{
     AutonomyView, HolderStatus, HolderStep, UNLIMITED_AUTONOMY_MS, UNLIMITED_LEVEL,
 };
+pub use record::by_set::SET_USAGE_LEVEL;
 pub use record::days::UsageByDay;
 pub use record::digest::Checkpoint;
 pub use record::divergence::{Divergence, DivergenceDetector};
@@ -384,6 +385,7 @@ impl Ledger {
             Command::CountReports { node, reports } => self.count_reports(*node, reports)?,
             Command::Cloud(command) => self.apply_cloud(command).map_err(CommandRefusal::Cloud)?,
             Command::Reopen { closure } => self.reopen(*closure),
+            Command::CountBurstUse { seconds } => self.count_burst_use(seconds),
             Command::RecordOutage(outage) => self.record_outage(*outage),
             Command::AcknowledgeOutages { up_to } => self.acknowledge_outages(*up_to),
             Command::SignIn(step) => self.apply_sign_in(step).map_err(CommandRefusal::SignIn)?,

@@ -243,6 +243,7 @@ impl AppliedTimes {
             | Command::RecordConfiguration { .. }
             | Command::ConfirmStopped { .. }
             | Command::RecordBackup
+            | Command::CountBurstUse { .. }
             | Command::RevokeCertificate { .. }
             | Command::Holder { .. }
             | Command::RecordMemberChange { .. }

@@ -38,7 +38,7 @@ use crate::ledger::is_default;
 use crate::limits::{FEATURES_PER_SEGMENT_MAX, REPORTS_PER_COMMAND_MAX, REPORTS_WAITING_MAX};
 use crate::usage::{EngineReport, MeteredUsage, Segment, Series, TenantUsage, UsageCounts};
 
-/// So many rows of tenants take about as much space as a report without any.
+/// So many rows of tenants or sets take about as much space as a report without any.
 const TENANT_ROWS_PER_REPORT: usize = 10;
 const MAX_TENANT_ROWS_PER_BATCH: usize = REPORTS_PER_COMMAND_MAX * TENANT_ROWS_PER_REPORT;
 
@@ -124,6 +124,7 @@ impl Journal {
         }
         self.open.counted.add_all(&usage.counted);
         self.open.by_tenant.add_all(&usage.by_tenant);
+        self.open.by_set.add_all(&usage.by_set);
     }
 
     /// Queues an engine's report, unless it is queued already or the queue is full.
@@ -148,7 +149,7 @@ impl Journal {
         let mut tenant_rows = 0;
         let batch = self.reports.iter().take(max_reports).take_while(|report| {
             let has_room = tenant_rows < max_tenant_rows;
-            tenant_rows += report.by_tenant.row_count();
+            tenant_rows += report.detail_rows();
             has_room
         });
         batch.cloned().collect()
@@ -194,7 +195,7 @@ impl Journal {
     }
 
     fn reported_tenant_rows(&self) -> usize {
-        self.reports.iter().map(|report| report.by_tenant.row_count()).sum()
+        self.reports.iter().map(EngineReport::detail_rows).sum()
     }
 
     /// Removes reports that the ledger has counted, now or earlier.
@@ -214,10 +215,11 @@ impl Journal {
     /// Returns whether there was any.
     fn seal_open(&mut self) -> bool {
         let had_usage = !self.open.counted.is_empty();
-        while !self.open.counted.is_empty() {
+        while !self.open.counted.is_empty() || !self.open.by_set.is_empty() {
             let Segment { series, number, day, .. } = self.open;
             let (counted, by_tenant) = self.take_open_part();
-            self.sealed.push_back(Segment { series, number, counted, day, by_tenant });
+            let by_set = self.open.by_set.take_rows(FEATURES_PER_SEGMENT_MAX);
+            self.sealed.push_back(Segment { series, number, counted, day, by_tenant, by_set });
             self.open.number = number.saturating_add(1);
         }
         had_usage

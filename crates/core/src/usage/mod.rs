@@ -22,12 +22,14 @@
 pub mod history;
 pub mod journal;
 pub mod peaks;
+mod sets;
 mod tenants;
 
 use std::collections::BTreeMap;
 
 pub use leasehold_types::names::Series;
 use serde::{Deserialize, Serialize};
+pub use sets::SetUsage;
 use sha2::{Digest as _, Sha256};
 pub use tenants::{MeteredUsage, TenantUsage};
 
@@ -211,7 +213,7 @@ impl UsageCounts {
         }
         let Some(by_kind) = self.0.get_mut(feature) else { return };
         match kind {
-            SetKind::Production => by_kind.production.add(counts),
+            SetKind::Production | SetKind::Burst => by_kind.production.add(counts),
             SetKind::Backup => by_kind.backup.add(counts),
         }
     }
@@ -229,7 +231,7 @@ impl UsageCounts {
     ) -> CounterValues {
         let Some(by_kind) = self.0.get_mut(feature) else { return CounterValues::default() };
         let counts = match kind {
-            SetKind::Production => &mut by_kind.production,
+            SetKind::Production | SetKind::Burst => &mut by_kind.production,
             SetKind::Backup => &mut by_kind.backup,
         };
         let rest = counts.saturating_sub(wanted);
@@ -266,7 +268,7 @@ impl UsageCounts {
     pub fn get(&self, feature: &FeatureId, kind: SetKind) -> CounterValues {
         let by_kind = self.0.get(feature).copied().unwrap_or_default();
         match kind {
-            SetKind::Production => by_kind.production,
+            SetKind::Production | SetKind::Burst => by_kind.production,
             SetKind::Backup => by_kind.backup,
         }
     }
@@ -359,6 +361,9 @@ pub struct Segment {
     /// The part of `counted` that has a tenant. It needs format level 3.
     #[serde(default, skip_serializing_if = "TenantUsage::is_empty")]
     pub by_tenant: TenantUsage,
+    /// The work whose license set is known. It needs format level 4.
+    #[serde(default, skip_serializing_if = "SetUsage::is_empty")]
+    pub by_set: SetUsage,
 }
 
 impl Segment {
@@ -392,9 +397,16 @@ pub struct EngineReport {
     /// The part of `counted` that has a tenant. It needs format level 3.
     #[serde(default, skip_serializing_if = "TenantUsage::is_empty")]
     pub by_tenant: TenantUsage,
+    /// The work whose license set is known. It needs format level 4.
+    #[serde(default, skip_serializing_if = "SetUsage::is_empty")]
+    pub by_set: SetUsage,
 }
 
 impl EngineReport {
+    fn detail_rows(&self) -> usize {
+        self.by_tenant.row_count() + self.by_set.row_count()
+    }
+
     /// The key by which reports are deduplicated.
     #[must_use]
     pub fn id(&self) -> (EngineId, u64) {

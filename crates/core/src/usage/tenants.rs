@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize, Serializer};
 
+use super::SetUsage;
 use super::{CounterValues, UsageCounts};
 use crate::entitlement::SetKind;
 use crate::id::{FeatureId, TenantId};
@@ -17,12 +18,13 @@ pub struct TenantUsage(BTreeMap<(FeatureId, SetKind), BTreeMap<TenantId, Counter
 /// Commands contain lists and no maps, because their JSON goes into the ledger's digest.
 type SerializedTenantRows = (FeatureId, SetKind, Vec<(TenantId, CounterValues)>);
 
-/// Both tallies of some usage.
+/// All tallies of some usage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MeteredUsage {
     pub counted: UsageCounts,
     /// The part of `counted` that has a tenant.
     pub by_tenant: TenantUsage,
+    pub by_set: SetUsage,
 }
 
 impl TenantUsage {
@@ -157,6 +159,6 @@ impl MeteredUsage {
 /// Usage without a tenant.
 impl From<UsageCounts> for MeteredUsage {
     fn from(counted: UsageCounts) -> Self {
-        Self { counted, by_tenant: TenantUsage::default() }
+        Self { counted, ..Self::default() }
     }
 }

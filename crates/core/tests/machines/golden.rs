@@ -19,6 +19,7 @@ use std::path::Path;
 use leasehold_core::entitlement::{
     Date, Entitlement, FORMAT, FeatureLine, LicenseSet, SetKind, SigningKey,
 };
+use leasehold_core::exchange::NamedPool;
 use leasehold_core::id::{
     AllocationId, CheckoutId, ClientId, ClusterId, EngineId, Epoch, NodeId, PoolId, ProcessId,
     Secret, SetName, ShortText, SiteName, TenantId, Url,
@@ -40,6 +41,7 @@ use leasehold_core::ledger::{
 use leasehold_core::tenants::{CallTag, EvictionFilter};
 use leasehold_core::time::Timings;
 use leasehold_core::units::Units;
+use leasehold_core::usage::history::BurstSecond;
 use leasehold_core::usage::journal::DroppedSegments;
 use leasehold_core::usage::{
     CounterValues, EngineReport, Segment, Series, TenantUsage, UsageCounter, UsageCounts,
@@ -233,6 +235,7 @@ fn duplicate_engine_reports(nodes: [NodeId; 2]) -> [Command; 2] {
         series: Series::from_random_bytes(process(117).0),
         counted,
         by_tenant: Default::default(),
+        by_set: Default::default(),
         day: None,
     };
     nodes.map(|node| Command::CountReports { node, reports: vec![report.clone()] })
@@ -503,6 +506,42 @@ fn add_holder_commands(commands: &mut Vec<Command>, epoch: Epoch) {
         Command::Holder { node: removed, step: HolderStep::DeclareGone },
     ]);
     assert!(replay(commands).holds_unlimited(HOLDER));
+    add_burst_commands(commands);
+}
+
+/// Leaves a burst set with a limit, its use, and work by set.
+fn add_burst_commands(commands: &mut Vec<Command>) {
+    let ledger = replay(commands);
+    let mut next = ledger.installed_entitlement().unwrap().entitlement.clone();
+    let burst = LicenseSet {
+        name: "extra".parse().unwrap(),
+        kind: SetKind::Burst,
+        ..entitlement().sets.remove(0)
+    };
+    next.serial += 1;
+    next.sets.push(burst.clone());
+    let placement = Placement { limit: Some(5), ..Placement::default() };
+    commands.extend([
+        Command::InstallEntitlement {
+            envelope: next.sign(&SigningKey::from_bytes(&[7; 32])),
+            parser: 4,
+        },
+        Command::Place { set: burst.name.clone(), after: 0, placement },
+    ]);
+    let pool = *replay(commands).pools().keys().next_back().unwrap();
+    let mut segment = Segment {
+        series: ledger.usage().totals.series,
+        number: ledger.usage().last_segment_number(HOLDER) + 1,
+        ..Segment::default()
+    };
+    let named = NamedPool { set: burst.name, kind: burst.kind, feature: "cpa".parse().unwrap() };
+    segment.by_set.add_work(named, &CounterValues::single(UsageCounter::CpaResults, 7));
+    let seconds = vec![(burst.starts, BurstSecond { unix_s: 1, units: vec![(pool, 3)] })];
+    commands.extend([
+        Command::AggregateUsage { node: HOLDER, segment },
+        Command::CountBurstUse { seconds },
+    ]);
+    assert_eq!(replay(commands).burst_days().len(), 1);
 }
 
 fn member_records(epoch: Epoch) -> [Command; 4] {
@@ -568,6 +607,7 @@ fn add_tenant_commands(commands: &mut Vec<Command>) {
         received_ms: 0,
         series: ledger.usage().totals.series,
         counted: by_tenant.sum(),
+        by_set: Default::default(),
         by_tenant,
         day: ledger.today(),
     };

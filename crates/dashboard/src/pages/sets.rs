@@ -5,6 +5,7 @@
 //! activation until the set is on standby again is an *episode*. At its end the set is *draining*:
 //! it grants nothing new, but phone calls still use some of its units.
 
+use leasehold_display::describe_burst_limit;
 use leasehold_display::{
     UNLIMITED_AUTONOMY_MS, format_duration, format_list, format_rough_duration, set_kind_label,
     set_state_label,
@@ -148,7 +149,33 @@ async fn all_sets_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
     let headers =
         ["Set", "Kind", "State", "Home", "#Autonomy", "Contract ends", "Maintenance ends", "Units"];
     let table = Table::new("sets", &headers, rows).with_empty_text("No entitlement is installed.");
-    Ok(vec![Block::Table(table.apply_query(&context.query)), Block::command("set list")])
+    let mut blocks = vec![Block::Table(table.apply_query(&context.query))];
+    if sets.iter().any(|set| set.kind() == SetKind::Burst) {
+        blocks.extend(burst_blocks(context, &sets));
+    }
+    blocks.push(Block::command("set list"));
+    Ok(blocks)
+}
+
+fn burst_blocks(context: &PageContext, sets: &[v1::LicenseSet]) -> [Block; 2] {
+    let rows = sets.iter().flat_map(|set| {
+        set.burst_use.iter().map(|used| {
+            [
+                (&set.name).into(),
+                or_dash(&set.limit.map(describe_burst_limit).unwrap_or_default()),
+                (&used.feature).into(),
+                used.unit_seconds.into(),
+                used.peak.into(),
+            ]
+        })
+    });
+    let table = Table::new(
+        "burst",
+        &["Burst set", "Limit", "Feature", "#Unit-seconds this month", "#Peak"],
+        rows,
+    );
+    let note = "The vendor bills this use above the bought units. To limit it, run `leasehold set place SET --limit UNITS`.";
+    [Block::Table(table.apply_query(&context.query)), Block::Note(note.into())]
 }
 
 fn episodes_table(context: &PageContext) -> Block {

@@ -298,6 +298,8 @@ nodes                 operating system, kernel, processors, memory and version o
 engines               versions of the speech engines in use, if the engines give them
 usage                 totals by feature: recognitions, syntheses, results of call progress analysis
 days                  the same by day, for days that the vendor does not know yet
+sets                  the same by license set and month; only for a burst set, also each day's
+                      unit-seconds and peak above the bought units
 backup                how often backup sets were active, and for how long
 holders               only with an unlimited autonomy: by node id, seconds without contact to a
                       leader, and whether an operator has declared the data directory gone

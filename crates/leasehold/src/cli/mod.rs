@@ -11,6 +11,7 @@ mod admin;
 mod audit;
 mod backup;
 mod bench;
+mod burst;
 mod callers;
 mod certificate;
 mod certs;

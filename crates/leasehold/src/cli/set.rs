@@ -8,6 +8,7 @@
 //! overrides it.
 
 use clap::{Args, Subcommand, ValueEnum};
+use leasehold_display::describe_burst_limit;
 use leasehold_display::{
     UNLIMITED_AUTONOMY_MS, format_duration, new_table, render_table, set_kind_name, set_state_name,
 };
@@ -16,6 +17,7 @@ use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
+use super::burst::{self, BurstUseRow};
 use super::failover::{DryRunOutput, OverrideOutput};
 use super::leaderless::LeaderCheck;
 use super::print::print_notice;
@@ -27,9 +29,9 @@ pub(super) enum SetCommand {
     List(AdminOptions),
     /// Shows one license set, and where its units are now.
     Show(ShowOptions),
-    /// Changes which sites may use a set. This takes precedence over the entitlement. A missing
+    /// Changes which sites may use a set, or limits a burst set. This takes precedence over the entitlement. A missing
     /// option changes nothing.
-    Place(PlaceOptions),
+    Place(Box<PlaceOptions>),
 }
 
 #[derive(Debug, Args)]
@@ -55,7 +57,7 @@ pub(super) struct PlaceOptions {
     #[arg(
         long,
         value_name = "SET",
-        conflicts_with_all = ["as_entitled", "ProductionOptions", "BackupOptions"]
+        conflicts_with_all = ["as_entitled", "limit", "ProductionOptions", "BackupOptions"]
     )]
     like: Option<String>,
     /// Changes nothing, and shows which sites would use the units of which sets.
@@ -65,6 +67,9 @@ pub(super) struct PlaceOptions {
     production: ProductionOptions,
     #[command(flatten)]
     backup: BackupOptions,
+    /// The most units of each feature that a burst set may grant. 0 turns it off. Running calls keep their units.
+    #[arg(long, value_name = "UNITS", help_heading = "Burst sets")]
+    limit: Option<u64>,
     #[command(flatten)]
     connection: AdminOptions,
 }
@@ -160,6 +165,11 @@ pub(super) struct LicenseSetOutput {
     pub(super) contract_end: String,
     pub(super) maintenance_until: String,
     pub(super) features: Vec<SetFeatureRow>,
+    /// The most units of each feature that a burst set may grant.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    limit: Option<u64>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    burst_use: Vec<BurstUseRow>,
 }
 
 #[derive(Debug, Serialize)]
@@ -193,7 +203,7 @@ pub(super) async fn run(command: SetCommand, output: Output) -> Result<(), Failu
         SetCommand::Show(options) => {
             show(&options.connection.target().await?, &options.set, output).await
         }
-        SetCommand::Place(options) => place(options, output).await,
+        SetCommand::Place(options) => place(*options, output).await,
     }
 }
 
@@ -286,6 +296,7 @@ impl PlaceOptions {
                 Some(AwayArgument::Idle) => v1::Away::Idle.into(),
             },
             keep: production.keep.or(before.keep),
+            limit: self.limit.or(before.limit),
             covers: if backup.covers.is_empty() { before.covers } else { backup.covers.clone() },
             activate: mode(backup.activate, before.activate),
             stand_down: mode(backup.stand_down, before.stand_down),
@@ -314,6 +325,8 @@ impl From<v1::LicenseSet> for LicenseSetOutput {
                 v1::Away::Idle => Some("idle"),
             },
             keep: set.keep,
+            limit: set.limit,
+            burst_use: set.burst_use.into_iter().map(BurstUseRow::from).collect(),
             autonomy_ms: Some(set.autonomy_ms).filter(|ms| *ms != UNLIMITED_AUTONOMY_MS),
             placed: set.placed.map(OverrideOutput::from),
             name: set.name,
@@ -354,7 +367,7 @@ pub(super) fn text(sets: &[LicenseSetOutput]) -> String {
         let mut set_cells = vec![
             set.name.clone(),
             set.kind.to_owned(),
-            set.state.to_owned(),
+            set.limit.map_or_else(|| set.state.to_owned(), describe_burst_limit),
             set.home.clone().unwrap_or_else(|| "floating".to_owned()),
             match (set.away, set.keep) {
                 (None, _) => "-".to_owned(),
@@ -382,5 +395,5 @@ pub(super) fn text(sets: &[LicenseSetOutput]) -> String {
             set_cells.iter_mut().for_each(String::clear);
         }
     }
-    render_table(&table)
+    render_table(&table) + &burst::section(sets.iter().flat_map(|set| &set.burst_use))
 }

@@ -18,6 +18,7 @@ use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
+use super::burst::{self, BurstUseRow};
 use super::leaderless::LeaderCheck;
 use super::print::{print_notice, write_stdout};
 use super::timespan::{self, TimeArgument};
@@ -115,6 +116,8 @@ struct UsageTotalsRow {
 #[derive(Debug, Serialize)]
 struct DailyUsageOutput {
     rows: Vec<DailyUsageRow>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    burst_use: Vec<BurstUseRow>,
 }
 
 #[derive(Debug, Serialize)]
@@ -326,7 +329,10 @@ impl DailyUsageOutput {
                 counted,
             })
         });
-        Self { rows: rows.collect() }
+        Self {
+            rows: rows.collect(),
+            burst_use: response.burst_use.into_iter().map(BurstUseRow::from).collect(),
+        }
     }
 
     fn csv(&self) -> String {
@@ -335,7 +341,7 @@ impl DailyUsageOutput {
     }
 
     fn text(&self, zone_name: &str) -> String {
-        if self.rows.is_empty() {
+        if self.rows.is_empty() && self.burst_use.is_empty() {
             return "nothing was used on these days\n".to_owned();
         }
         let mut headers = DAILY_COLUMNS.map(|header| header.to_uppercase().replace('_', " "));
@@ -344,7 +350,7 @@ impl DailyUsageOutput {
         let numeric_columns = &headers[4..];
         let mut table = new_table(&headers, numeric_columns);
         table.add_rows(self.rows.iter().map(|row| row.cells("unknown")));
-        render_table(&table)
+        render_table(&table) + &burst::section(&self.burst_use)
     }
 }
 

@@ -11,6 +11,7 @@ use crate::billing::{Statement, UnreportedCluster};
 use crate::calendar::Month;
 use crate::file;
 use crate::office::Office;
+use crate::set_billing::SetRow;
 use crate::statement_csv::write_csv;
 
 #[derive(Subcommand)]
@@ -50,12 +51,15 @@ pub(crate) struct StatementFormat {
     /// Prints CSV, for spreadsheets.
     #[arg(long, conflicts_with = "json")]
     csv: bool,
+    /// With --csv: one row for each license set, with the use of burst sets. The table and JSON always have them.
+    #[arg(long, requires = "csv")]
+    by_set: bool,
     /// Prints JSON, for scripts.
     #[arg(long)]
     json: bool,
 }
 
-/// Enough for some 700,000 rows.
+/// Enough for some 700,000 rows in both tables together.
 const FILE_BYTES_MAX: usize = 256 << 20;
 
 pub(super) async fn run(
@@ -104,7 +108,7 @@ impl StatementFormat {
             serde_json::to_writer_pretty(&mut out, statement).map_err(io::Error::from)?;
             writeln!(out)?;
         } else if self.csv {
-            write_csv(statement, &mut out)?;
+            write_csv(statement, self.by_set, &mut out)?;
         } else {
             write_table(statement, &mut out)?;
         }
@@ -143,6 +147,9 @@ fn write_table(statement: &Statement, out: &mut impl Write) -> anyhow::Result<()
         ])?;
     }
     listing.finish()?;
+    if statement.sets.iter().any(|row| row.set.is_some()) {
+        write_sets(statement, out)?;
+    }
     if statement.unreported.is_empty() {
         return Ok(());
     }
@@ -155,6 +162,42 @@ fn write_table(statement: &Statement, out: &mut impl Write) -> anyhow::Result<()
             account.installation.into(),
             account.cluster.as_str().into(),
             last_report.to_string().into(),
+        ])?;
+    }
+    listing.finish()
+}
+
+fn write_sets(statement: &Statement, out: &mut impl Write) -> anyhow::Result<()> {
+    writeln!(out, "\nthe same by license set, with the use of burst sets:\n")?;
+    let headers = [
+        "customer",
+        "installation",
+        "set",
+        "feature",
+        "kind",
+        "period",
+        "recognitions",
+        "syntheses",
+        "cpa_results",
+        "burst_seconds",
+        "burst_peak",
+        "burst_peak_sum",
+    ];
+    let mut listing = Listing::new(&headers, false, out);
+    for row @ SetRow { work, .. } in &statement.sets {
+        listing.add_row([
+            work.account.customer.as_str().into(),
+            work.account.installation.into(),
+            row.set_name().into(),
+            work.feature.as_str().into(),
+            work.kind.to_string().into(),
+            work.period.as_str().into(),
+            work.recognitions.into(),
+            work.syntheses.into(),
+            work.cpa_results.into(),
+            row.burst_seconds.into(),
+            row.highest_peak().into(),
+            row.burst_peak_sum.into(),
         ])?;
     }
     listing.finish()

@@ -349,8 +349,8 @@ async fn check_cluster_reads(
         && report.reads.entitlement < next.required_parser()
     {
         let message = format!(
-            "cluster {cluster} is too old for an unlimited autonomy: ask the customer to finish an \
-             upgrade to Leasehold 0.4 and to send a report, or order the sets without that autonomy"
+            "cluster {cluster} is too old for an unlimited autonomy or a burst set: ask the customer to finish an \
+             upgrade to Leasehold 0.4 and to send a report, or order without them"
         );
         bail!(Conflict.of("sets", message));
     }

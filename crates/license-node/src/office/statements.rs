@@ -7,11 +7,13 @@ use anyhow::{bail, ensure};
 
 use super::Office;
 use super::clusters::{ListedCluster, list_clusters};
-use crate::billing::{Account, BilledTotals, Statement, UnreportedCluster};
+use crate::billing::{Account, Statement, UnreportedCluster};
 use crate::calendar::{Month, day_of, now_s, timestamp, today};
 use crate::event::Activity;
 use crate::rejection::RejectionKind::{Conflict, NotFound};
 use crate::store::owners;
+use crate::store::set_usage;
+use crate::store::statements::Billed;
 use crate::store::statements::{self, EncodedStatement, StatementSummary};
 use crate::store::{Connection, events, sales, usage};
 
@@ -35,6 +37,7 @@ impl Office {
             let id = sales::customer(&mut snapshot, sales::CustomerKey::Name(name)).await?.id;
             let clusters = owners::clusters_in(&mut snapshot, id, month).await?;
             statement.rows.retain(|row| clusters.contains(&row.account.cluster));
+            statement.sets.retain(|row| clusters.contains(&row.work.account.cluster));
             statement.unreported.retain(|row| clusters.contains(&row.account.cluster));
             statement.customer = customer.map(str::to_owned);
         }
@@ -77,10 +80,11 @@ impl Office {
     async fn store_statement(
         &self,
         statement: &Statement,
-        mut billed: BilledTotals,
+        mut billed: Billed,
         event: &Activity,
     ) -> anyhow::Result<()> {
-        billed.add(&statement.rows);
+        billed.totals.add(&statement.rows);
+        billed.by_set.add(&statement.sets);
         let encoded = EncodedStatement::new(statement, &billed)?;
         let mut transaction = self.write().await?;
         // Another person may have closed a month since the snapshot.
@@ -92,10 +96,7 @@ impl Office {
 }
 
 /// Returns the statement of `month`, and the sum of those before it.
-async fn compute(
-    snapshot: &mut Connection,
-    month: Month,
-) -> anyhow::Result<(Statement, BilledTotals)> {
+async fn compute(snapshot: &mut Connection, month: Month) -> anyhow::Result<(Statement, Billed)> {
     let mut statement = Statement {
         month,
         previous: statements::newest_month(snapshot).await?,
@@ -103,11 +104,13 @@ async fn compute(
         is_preview: false,
         customer: None,
         rows: Vec::new(),
+        sets: Vec::new(),
         unreported: Vec::new(),
     };
     check_continues(snapshot, &statement).await?;
     let billed = statements::billed(snapshot).await?;
     let mut usage = usage::for_statement(snapshot, month).await?;
+    let mut set_usage = set_usage::for_statement(snapshot, month).await?;
     let mut clusters = list_clusters(snapshot).await?;
     clusters.sort_by(|one, other| one.installation.customer.cmp(&other.installation.customer));
     for ListedCluster { cluster, installation, .. } in clusters {
@@ -118,7 +121,10 @@ async fn compute(
             cluster: cluster.id.to_string(),
         };
         let usage = usage.remove(&account.cluster).unwrap_or_default();
-        statement.rows.extend(billed.next_rows(&account, usage));
+        let rows = billed.totals.next_rows(&account, usage);
+        let set_usage = set_usage.remove(&account.cluster).unwrap_or_default();
+        statement.sets.extend(billed.by_set.next_rows(&account, &set_usage, &rows));
+        statement.rows.extend(rows);
 
         let last_report_day = day_of(cluster.last_report_at)?;
         if last_report_day > month.last_day {

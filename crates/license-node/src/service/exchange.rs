@@ -196,6 +196,7 @@ impl ReportHandler {
         // `knows_replaced` tells the cluster that this server does not.
         reply.knows_replaced = report.replaces > 0;
         reply.knows_earlier_days = report.has_earlier_days();
+        reply.knows_sets = !report.sets.is_empty();
         // The usage of a retired cluster is recorded, but the cluster gets no more licenses.
         if verdict == ReportVerdict::Retired {
             add_final_entitlement(transaction, vault, report, &cluster, &mut reply).await?;

@@ -50,6 +50,7 @@ pub(crate) mod sales;
 pub(crate) mod search;
 pub(crate) mod serials;
 pub(crate) mod series;
+pub(crate) mod set_usage;
 mod sqlite;
 pub(crate) mod statements;
 pub(crate) mod tokens;

@@ -8,6 +8,7 @@ use sqlx::Row as _;
 use super::{Connection, WriteTransaction};
 use crate::billing::{BilledTotals, Statement};
 use crate::calendar::{Month, timestamp};
+use crate::set_billing::BilledBySet;
 
 pub(crate) struct StatementSummary {
     pub(crate) month: Month,
@@ -16,24 +17,36 @@ pub(crate) struct StatementSummary {
     pub(crate) unreported_count: i64,
 }
 
+/// The sum of statements.
+#[derive(Default)]
+pub(crate) struct Billed {
+    pub(crate) totals: BilledTotals,
+    pub(crate) by_set: BilledBySet,
+}
+
 /// A statement that is ready for [`add`]. Encoding takes time, so it happens before the lock.
 pub(crate) struct EncodedStatement {
     summary: StatementSummary,
     billed: String,
+    billed_by_set: String,
     document: String,
 }
 
 impl EncodedStatement {
     /// `billed` includes the statement.
-    pub(crate) fn new(statement: &Statement, billed: &BilledTotals) -> anyhow::Result<Self> {
+    pub(crate) fn new(statement: &Statement, billed: &Billed) -> anyhow::Result<Self> {
         let summary = StatementSummary {
             month: statement.month,
             closed_at: statement.closed_at,
             row_count: statement.rows.len().try_into()?,
             unreported_count: statement.unreported.len().try_into()?,
         };
-        let billed = serde_json::to_string(billed)?;
-        Ok(Self { summary, billed, document: serde_json::to_string(statement)? })
+        Ok(Self {
+            summary,
+            billed: serde_json::to_string(&billed.totals)?,
+            billed_by_set: serde_json::to_string(&billed.by_set)?,
+            document: serde_json::to_string(statement)?,
+        })
     }
 }
 
@@ -41,14 +54,15 @@ pub(crate) async fn add(
     transaction: &mut WriteTransaction,
     statement: EncodedStatement,
 ) -> anyhow::Result<()> {
-    let EncodedStatement { summary, billed, document } = statement;
-    let insert = sqlx::query("INSERT INTO statements VALUES ($1, $2, $3, $4, $5, $6)")
+    let EncodedStatement { summary, billed, billed_by_set, document } = statement;
+    let insert = sqlx::query("INSERT INTO statements VALUES ($1, $2, $3, $4, $5, $6, $7)")
         .bind(summary.month.to_string())
         .bind(summary.closed_at.as_second())
         .bind(summary.row_count)
         .bind(summary.unreported_count)
         .bind(billed)
-        .bind(document);
+        .bind(document)
+        .bind(billed_by_set);
     insert.execute(&mut **transaction).await?;
     Ok(())
 }
@@ -85,10 +99,14 @@ pub(crate) async fn find(
 }
 
 /// Returns the sum of all statements.
-pub(crate) async fn billed(connection: &mut Connection) -> anyhow::Result<BilledTotals> {
-    let query = sqlx::query("SELECT billed FROM statements ORDER BY month DESC LIMIT 1");
+pub(crate) async fn billed(connection: &mut Connection) -> anyhow::Result<Billed> {
+    let query =
+        sqlx::query("SELECT billed, billed_by_set FROM statements ORDER BY month DESC LIMIT 1");
     match query.fetch_optional(connection).await? {
-        Some(row) => Ok(serde_json::from_str(row.try_get("billed")?)?),
-        None => Ok(BilledTotals::default()),
+        Some(row) => Ok(Billed {
+            totals: serde_json::from_str(row.try_get("billed")?)?,
+            by_set: serde_json::from_str(row.try_get("billed_by_set")?)?,
+        }),
+        None => Ok(Billed::default()),
     }
 }

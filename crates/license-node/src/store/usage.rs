@@ -82,7 +82,7 @@ pub(crate) async fn merge(
             .bind(report.cluster.to_string())
             .bind(series.to_string())
             .bind(row.feature.as_str())
-            .bind(row.kind.to_string())
+            .bind(row.kind.in_totals().to_string())
             .bind(to_sql_integer(row.recognitions))
             .bind(to_sql_integer(row.syntheses))
             .bind(to_sql_integer(row.cpa_results));
@@ -91,6 +91,7 @@ pub(crate) async fn merge(
     }
     merge_days(transaction, report).await?;
     merge_holders(transaction, report).await?;
+    super::set_usage::merge(transaction, report).await?;
     for backup in &report.backup {
         let upsert = sqlx::query(
             "INSERT INTO backup_use VALUES ($1, $2, $3, $4, $5) \
@@ -151,7 +152,7 @@ async fn merge_days(transaction: &mut WriteTransaction, report: &Report) -> anyh
             .bind(series.to_string())
             .bind(day.map(|day| day.to_string()).unwrap_or_default())
             .bind(row.feature.as_str())
-            .bind(row.kind.to_string())
+            .bind(row.kind.in_totals().to_string())
             .bind(to_sql_integer(row.recognitions))
             .bind(to_sql_integer(row.syntheses))
             .bind(to_sql_integer(row.cpa_results));
@@ -181,7 +182,7 @@ async fn merge_days(transaction: &mut WriteTransaction, report: &Report) -> anyh
 }
 
 /// The latest day that it is now in any time zone.
-fn latest_day() -> anyhow::Result<Date> {
+pub(super) fn latest_day() -> anyhow::Result<Date> {
     day_of(now_s() + DAY_S)
 }
 
@@ -348,6 +349,10 @@ pub(crate) async fn of_holders(
     holders.collect()
 }
 
-fn parse_kind(text: &str) -> SetKind {
-    if text == "backup" { SetKind::Backup } else { SetKind::Production }
+pub(super) fn parse_kind(text: &str) -> SetKind {
+    match text {
+        "backup" => SetKind::Backup,
+        "burst" => SetKind::Burst,
+        _ => SetKind::Production,
+    }
 }

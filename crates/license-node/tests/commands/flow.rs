@@ -131,7 +131,11 @@ fn an_error_names_the_file_the_wrong_field_and_its_value() {
         ),
         ("2030-12-31", "2025-12-31", "in.toml: set `all`: contract_end = 2025-12-31 is before"),
         (CLUSTER, "123", "in.toml: cluster: ClusterId `123` is not valid: expected 32 hex"),
-        ("kind = \"production\"", "kind = \"spare\"", "unknown variant `spare`, expected `prod"),
+        (
+            "kind = \"production\"",
+            "kind = \"spare\"",
+            "unknown variant `spare`, expected one of `prod",
+        ),
         ("kind = \"production\"", "kind = \"backup\"", "in.toml: set `all`: covers is empty"),
         ("name = \"all\"", "name = \"All\"", "license set `All` is not valid: expected 1 to 48"),
         ("\"cpa\"", "\"CPA\"", "feature `CPA` is not valid: expected 1 to 64 lower-case"),

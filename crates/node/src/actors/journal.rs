@@ -14,9 +14,11 @@ use std::time::Duration;
 
 use leasehold_actor::{AskError, BoxError, CancellationToken, Inbox, Mailbox, ReplyTo, mailbox};
 use leasehold_core::id::CheckoutId;
+use leasehold_core::ledger::SET_USAGE_LEVEL;
 use leasehold_core::ledger::command::{Command, CommandOutcome, CommandRefusal, MemberChange};
 use leasehold_core::ledger::{Level, Replica};
 use leasehold_core::limits::REPORTS_PER_COMMAND_MAX;
+use leasehold_core::usage::SetUsage;
 use leasehold_core::usage::journal::{
     AddReportOutcome, DroppedSegments, Journal, REPORTS_PER_SPOOLED_BATCH,
 };
@@ -257,7 +259,7 @@ impl JournalTask {
     /// Takes the new counts from the grantor, and saves them. If that fails, they stay in memory
     /// for the next attempt.
     async fn save_new_counts(&mut self) -> Result<(), BoxError> {
-        let (usage, checked_in) = self.context.grantor.take_usage().await.unwrap_or_default();
+        let (mut usage, checked_in) = self.context.grantor.take_usage().await.unwrap_or_default();
         if !checked_in.is_empty() {
             // Store which checkouts (grants of licenses) have ended. Without these ids, a restarted
             // node could not tell a late renewal of an ended checkout from a valid renewal.
@@ -272,6 +274,9 @@ impl JournalTask {
                 (replica.ledger.usage().totals.series, replica.ledger.supports_engine_reports())
             });
             let day = if supports_days { self.context.calendar.today() } else { None };
+            if self.context.consensus.read(|replica| replica.ledger.level() < SET_USAGE_LEVEL) {
+                usage.by_set = SetUsage::default();
+            }
             self.journal().add_usage(series, day, &usage);
             self.is_saved = false;
         }

@@ -115,7 +115,12 @@ fn check_sites(set: &LicenseSet) -> Result<(), InvalidEntitlement> {
                 site: site.clone(),
             });
         }
-        (SetKind::Backup, Some(_)) | (SetKind::Production, None) => {}
+        (SetKind::Burst, covered)
+            if covered.is_some() || set.home.is_some() || set.autonomy_s.is_some() =>
+        {
+            return Err(InvalidEntitlement::BurstWithSites { set: set.name.clone() });
+        }
+        (SetKind::Backup, Some(_)) | (SetKind::Production, None) | (SetKind::Burst, _) => {}
     }
     let mut covered = BTreeSet::new();
     for site in &set.covers {

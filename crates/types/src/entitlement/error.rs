@@ -67,6 +67,8 @@ pub enum InvalidEntitlement {
          kind = \"backup\""
     )]
     ProductionWithCovers { set: SetName, site: SiteName },
+    #[error("set `{set}`: a burst set serves all sites alike: remove home, covers and autonomy_s")]
+    BurstWithSites { set: SetName },
     #[error("set `{set}`: covers names `{site}` twice: expected each site once")]
     DuplicateCover { set: SetName, site: SiteName },
     #[error("set `{set}`: covers names other sites beside `any`: expected `any` alone, or sites")]

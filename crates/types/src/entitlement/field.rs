@@ -29,3 +29,25 @@ pub(super) fn units<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D
     }
     deserializer.deserialize_u64(UnitsVisitor)
 }
+
+/// The error of a release that knows no burst sets. All nodes must give the same text.
+#[allow(dead_code, reason = "only the error of decoding these types is read")]
+pub(super) fn kind_unknown_to_first_parser(payload: &[u8]) -> Option<serde_json::Error> {
+    #[derive(serde::Deserialize)]
+    struct Document {
+        sets: Vec<Set>,
+    }
+    #[derive(serde::Deserialize)]
+    struct Set {
+        kind: Kind,
+    }
+    #[derive(serde::Deserialize)]
+    #[serde(rename_all = "lowercase")]
+    enum Kind {
+        Production,
+        Backup,
+    }
+    serde_json::from_slice::<Document>(payload)
+        .err()
+        .filter(|error| error.to_string().starts_with("unknown variant"))
+}

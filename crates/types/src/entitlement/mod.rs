@@ -51,6 +51,8 @@ pub const PARSER: u32 = PARSERS.newest();
 pub const UNLIMITED_AUTONOMY_S: u64 = u64::MAX;
 /// The first parser that accepts [`UNLIMITED_AUTONOMY_S`].
 const UNLIMITED_PARSER: u32 = 4;
+/// The first parser that accepts [`SetKind::Burst`].
+const BURST_PARSER: u32 = 4;
 
 const DOCUMENT: DocumentType = DocumentType {
     payload_type: "application/vnd.leasehold.entitlement.v1+json",
@@ -79,7 +81,7 @@ pub struct Entitlement {
     pub sets: Vec<LicenseSet>,
 }
 
-/// A named bundle of units, bought as production or backup capacity.
+/// A named bundle of units, bought as production, backup or burst capacity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LicenseSet {
@@ -110,12 +112,14 @@ pub struct LicenseSet {
 }
 
 /// A production set is for normal operation. A backup set grants nothing until it is activated,
-/// usually because a site that it covers is down.
+/// usually because a site that it covers is down. A burst set serves callers for whom no other unit can be had.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SetKind {
     Production,
     Backup,
+    /// The only kind whose time in use and daily peak are reported to the vendor.
+    Burst,
 }
 
 /// The units of one feature in one set. The cluster counts them as one *pool*.
@@ -165,7 +169,7 @@ impl Entitlement {
         if !PARSERS.contains(parser) {
             return Err(EntitlementError::UnknownParser { parser });
         }
-        let entitlement = decode_payload(&DOCUMENT.verify(envelope, trusted)?)?;
+        let entitlement = decode_payload(parser, &DOCUMENT.verify(envelope, trusted)?)?;
         if entitlement.cluster != cluster {
             return Err(EntitlementError::OtherCluster {
                 found: entitlement.cluster,
@@ -184,8 +188,16 @@ impl Entitlement {
     /// The oldest parser that accepts this entitlement.
     #[must_use]
     pub fn required_parser(&self) -> u32 {
-        let is_unlimited = |set: &LicenseSet| set.autonomy_s == Some(UNLIMITED_AUTONOMY_S);
-        if self.sets.iter().any(is_unlimited) { UNLIMITED_PARSER } else { 1 }
+        let parser_of = |set: &LicenseSet| {
+            if set.kind == SetKind::Burst {
+                BURST_PARSER
+            } else if set.autonomy_s == Some(UNLIMITED_AUTONOMY_S) {
+                UNLIMITED_PARSER
+            } else {
+                1
+            }
+        };
+        self.sets.iter().map(parser_of).max().unwrap_or(1)
     }
 
     /// The content of `envelope`, without a check of its signatures or of whether it makes sense.
@@ -194,7 +206,7 @@ impl Entitlement {
     /// The envelope can't be read.
     pub fn decode_unverified(envelope: &[u8]) -> Result<UnverifiedEntitlement, EntitlementError> {
         let (payload, key_ids) = DOCUMENT.read_unverified(envelope)?;
-        Ok(UnverifiedEntitlement { entitlement: decode_payload(&payload)?, key_ids })
+        Ok(UnverifiedEntitlement { entitlement: decode_payload(PARSER, &payload)?, key_ids })
     }
 
     /// The envelope that holds this entitlement, signed with `key`. The entitlement is not checked:
@@ -216,18 +228,30 @@ pub fn covers(covered: &[SiteName], site: &SiteName) -> bool {
     covered.iter().any(|name| name == site || name.as_str() == ANY_SITE)
 }
 
+impl SetKind {
+    /// The kind in the usage totals, which have no rows for burst sets.
+    #[must_use]
+    pub fn in_totals(self) -> Self {
+        match self {
+            Self::Production | Self::Burst => Self::Production,
+            Self::Backup => Self::Backup,
+        }
+    }
+}
+
 impl fmt::Display for SetKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             SetKind::Production => "production",
             SetKind::Backup => "backup",
+            SetKind::Burst => "burst",
         })
     }
 }
 
 /// Reads the format before the rest. So for a document of a newer format, the error says that, and
 /// not that some field is unknown.
-fn decode_payload(payload: &[u8]) -> Result<Entitlement, EntitlementError> {
+fn decode_payload(parser: u32, payload: &[u8]) -> Result<Entitlement, EntitlementError> {
     #[derive(Deserialize)]
     struct Probe {
         format: u32,
@@ -238,7 +262,15 @@ fn decode_payload(payload: &[u8]) -> Result<Entitlement, EntitlementError> {
     if format > FORMAT {
         return Err(EntitlementError::NewerFormat { format });
     }
-    serde_json::from_slice(payload).map_err(malformed)
+    let decoded = serde_json::from_slice(payload);
+    let position = |error: &serde_json::Error| (error.line(), error.column());
+    if parser < BURST_PARSER
+        && let Some(unknown) = field::kind_unknown_to_first_parser(payload)
+        && decoded.as_ref().err().is_none_or(|other| position(&unknown) <= position(other))
+    {
+        return Err(malformed(unknown));
+    }
+    decoded.map_err(malformed)
 }
 
 fn default_contact_days() -> u32 {

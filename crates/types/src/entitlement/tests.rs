@@ -85,6 +85,27 @@ fn parser_1_accepts_format_1_and_rejects_format_2() {
 }
 
 #[test]
+fn parser_1_rejects_a_burst_set_with_the_words_of_the_releases_that_know_none() {
+    let mut entitlement = Entitlement {
+        sets: vec![LicenseSet { kind: SetKind::Burst, ..production("extra", &[("cpa", 5)]) }],
+        ..example()
+    };
+    let envelope = entitlement.sign(&key());
+    assert_eq!(open(&envelope).unwrap().required_parser(), 4);
+    let error = Entitlement::open_with_parser(1, &envelope, &[public(&key())], CLUSTER_ID, None)
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.starts_with(
+            "payload refused: unknown variant `burst`, expected `production` or `backup` at line 1"
+        ),
+        "{error}"
+    );
+    entitlement.sets[0].home = Some(site("east"));
+    assert!(entitlement.validate().unwrap_err().to_string().contains("serves all sites alike"));
+}
+
+#[test]
 fn only_parser_4_accepts_an_unlimited_autonomy_and_parser_1_keeps_its_errors() {
     let error = |parser, index: usize, home: Option<&str>, autonomy_s| {
         let mut entitlement = example();
@@ -190,7 +211,12 @@ fn each_wrong_payload_is_rejected() {
         ),
         ("cluster", CLUSTER, "12", "ClusterId `12` is not valid: expected 32 hexadecimal digits"),
         ("date", "2026-11-25", "2026-02-30", "date `2026-02-30` is not valid: expected a day"),
-        ("kind", r#""backup""#, r#""spare""#, "unknown variant `spare`, expected `production` or"),
+        (
+            "kind",
+            r#""backup""#,
+            r#""spare""#,
+            "unknown variant `spare`, expected one of `production`",
+        ),
         ("set name", r#""main""#, r#""Main!""#, "license set `Main!` is not valid"),
         ("site name", r#""home":"east""#, r#""home":"East""#, "site `East` is not valid"),
         ("feature name", r#""asr.tier1""#, r#""asr tier""#, "feature `asr tier` is not valid"),

@@ -24,6 +24,7 @@ mod reply;
 mod report;
 #[cfg(feature = "sealing")]
 pub mod sealed;
+mod set_use;
 #[cfg(test)]
 #[cfg(feature = "sealing")]
 mod tests;
@@ -39,6 +40,7 @@ pub use self::report::{
     BackupUse, EarlierSeries, EntitlementPart, Report, ReportError, ReportedDay, ReportedEngine,
     ReportedHolder, ReportedNode, ReportedUse, SupportedFormats,
 };
+pub use self::set_use::{NamedPool, ReportedSetUse, SetCounts};
 use crate::parsers::ParserVersions;
 
 /// The step at which an attempt to reach the vendor failed.

@@ -47,6 +47,9 @@ pub struct VendorReply {
     /// version 0.2 skip those days, and never set this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub knows_earlier_days: bool,
+    /// The report has usage by license set, and the vendor has stored it. License Nodes up to version 0.3 skip it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub knows_sets: bool,
     /// The envelope of an entitlement that is newer than the cluster's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub entitlement: Option<String>,
@@ -114,6 +117,7 @@ impl VendorReply {
             has_forgotten: false,
             knows_replaced: false,
             knows_earlier_days: false,
+            knows_sets: false,
             entitlement: None,
             keys: None,
             certificate: None,

@@ -14,6 +14,7 @@ use ed25519_dalek::SigningKey;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use super::ReportedSetUse;
 use super::{ActivationCode, BuildVersion, PublicKey, ReportDigest, ReportedHost};
 use crate::date::Date;
 use crate::dsse::{DocumentType, DsseError};
@@ -85,6 +86,9 @@ pub struct Report {
     /// increased since the last accepted report. Its rows may be spread over several reports.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub days: Vec<ReportedDay>,
+    /// The rows by license set that have risen. The cluster repeats them until a reply has `knows_sets`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sets: Vec<ReportedSetUse>,
     /// The envelope of the entitlement in force. It is sent only after a reply has said that the
     /// vendor has lost earlier reports, because the vendor may also have lost its record of the
     /// sale.
@@ -197,7 +201,7 @@ pub enum ReportError {
 }
 
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-fn is_zero(number: &u64) -> bool {
+pub(super) fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
@@ -242,6 +246,7 @@ impl Report {
             || report.earlier.len() > EARLIER_SERIES_MAX
             || report.backup.len() > SETS_MAX
             || report.holders.len() > SETS_MAX
+            || report.sets.len() > REPORT_ROWS_MAX
             || report.engines.len() > ENGINE_VERSIONS_MAX;
         if is_too_long {
             return Err(ReportError::TooManyRows);

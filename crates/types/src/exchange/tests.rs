@@ -264,6 +264,7 @@ fn report() -> Report {
         entitlement: None,
         entitlement_part: None,
         holders: Vec::new(),
+        sets: Vec::new(),
         proof_key: None,
         code: Some(ActivationCode::from_random_bytes([7; 15])),
     }

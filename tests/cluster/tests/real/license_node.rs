@@ -14,6 +14,7 @@ use std::process;
 
 use leasehold_cluster_tests::{leasehold_program, vendor_key as signer};
 use leasehold_core::entitlement::{Date, LicenseSet, SetKind};
+use leasehold_core::exchange::NamedPool;
 use leasehold_core::exchange::{
     CONTENT_TYPE, EXCHANGE_PATH, PARSER, ReportVerdict, ReportedHolder,
 };
@@ -25,6 +26,7 @@ use leasehold_core::ledger::command::{
 };
 use leasehold_core::ledger::{Ledger, Level, SupportedLevels};
 use leasehold_core::time::Timings;
+use leasehold_core::usage::SetUsage;
 use leasehold_core::usage::{CounterValues, Segment, Series, UsageCounter, UsageCounts};
 use leasehold_local_cluster::license_node::LicenseNode;
 use leasehold_local_cluster::vendor::production_set;
@@ -234,13 +236,35 @@ impl LedgerOnlyCluster {
     }
 
     pub(crate) fn add_recognitions_at(&mut self, node: NodeId, day: Date, count: u64) {
+        self.add_recognitions_in(None, node, day, count);
+    }
+
+    pub(crate) fn add_recognitions_in(
+        &mut self,
+        set: Option<&str>,
+        node: NodeId,
+        day: Date,
+        count: u64,
+    ) {
         let mut counted = UsageCounts::default();
         let counts = CounterValues::single(UsageCounter::Recognitions, count);
         counted.add(&FEATURE.parse().unwrap(), SetKind::Production, &counts);
         let usage = self.ledger.usage();
         let series = usage.totals.series;
         let number = usage.last_segment_number(node) + 1;
-        let segment = Segment { series, number, counted, day: Some(day), ..Segment::default() };
+        let mut by_set = SetUsage::default();
+        if let Some(set) = set {
+            by_set.add_work(
+                NamedPool {
+                    set: set.parse().unwrap(),
+                    kind: SetKind::Production,
+                    feature: FEATURE.parse().unwrap(),
+                },
+                &counts,
+            );
+        }
+        let segment =
+            Segment { series, number, counted, by_set, day: Some(day), ..Segment::default() };
         self.apply(Command::AggregateUsage { node, segment });
     }
 

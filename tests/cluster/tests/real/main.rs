@@ -14,6 +14,7 @@ mod bad_directory;
 mod bad_entitlement;
 mod bad_request;
 mod balancer;
+mod burst;
 mod callers;
 mod chaos;
 mod conformance;

@@ -73,6 +73,7 @@ impl MeteringWorld {
                     series: Series::default(),
                     counted,
                     by_tenant: Default::default(),
+                    by_set: Default::default(),
                     day: None,
                 });
             }

@@ -11,7 +11,9 @@
 //! | `testimony` | what the engines saw |
 //! | `reports` | what the cluster says, from the real recorder |
 //! | `judge` | the comparison |
+//! | `burst` | the same for the bill of a burst set |
 
+mod burst;
 mod judge;
 mod reports;
 mod scenes;
@@ -24,6 +26,9 @@ pub use scenes::SCENE_KINDS;
 use world::WitnessWorld;
 
 use crate::runner::{SeedProgressFn, SeedReport, SeedsSummary, run_each};
+
+/// From this seed on, the cluster has a burst set.
+pub const FIRST_BURST_SEED: u64 = 1_000_000_000;
 
 /// A wrong way to count, which the judge must notice. It changes what the nodes report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -34,6 +34,8 @@ pub(super) struct ClusterReports {
     /// The last verdict on each listed call, and when the call was first listed.
     pub(super) denials: BTreeMap<(CallFailure, CallKey), (u64, Arc<CallRecord>)>,
     pub(super) outages_ms: Vec<Range<u64>>,
+    /// The billed burst units, by the start of each second.
+    pub(super) burst_units: BTreeMap<u64, u64>,
     /// The recorder of the leader of a term.
     recorder: Option<(u64, HistoryRecorder)>,
     checkpoint: MinuteRecord,
@@ -80,6 +82,14 @@ impl ClusterReports {
         let outages = recorder.unstored_outages(|outage| ledger.has_outage(outage));
         if !outages.is_empty() && self.mutation != Some(CountingMutation::OutagesNotRecorded) {
             cluster.propose(outages.iter().copied().map(Command::RecordOutage).collect());
+        }
+        let ledger = &cluster.replica.ledger;
+        let burst_use = recorder.unstored_burst_use(ledger);
+        if let Some(today) = ledger.today().filter(|_| !burst_use.is_empty()) {
+            self.burst_units
+                .extend(burst_use.iter().map(|second| (run_ms(second.unix_s), second.units[0].1)));
+            let seconds = burst_use.iter().map(|second| (today, second.clone())).collect();
+            cluster.propose(vec![Command::CountBurstUse { seconds }]);
         }
         self.checkpoint = recorder.current();
         self.recorder = Some((term, recorder));

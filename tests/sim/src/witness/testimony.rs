@@ -67,6 +67,26 @@ impl Testimony {
         always.count() as u64..=ever.count() as u64
     }
 
+    /// The use above `bought`, at the end of each second.
+    pub(super) fn unit_seconds_above(
+        &self,
+        bought: u64,
+        span_ms: &Range<u64>,
+    ) -> RangeInclusive<u64> {
+        let sum = |time_of: fn(&LicenseUse) -> Range<u64>| {
+            let in_use = |at_ms: u64| {
+                self.licenses.iter().filter(|license| time_of(license).contains(&at_ms)).count()
+                    as u64
+            };
+            span_ms
+                .clone()
+                .step_by(1_000)
+                .map(|start_ms| in_use(start_ms + 1_000).saturating_sub(bought))
+                .sum()
+        };
+        sum(LicenseUse::used_ms)..=sum(LicenseUse::held_ms)
+    }
+
     /// How many of the selected calls must be counted in a time, up to how many may be.
     pub(super) fn failures_in(
         &self,

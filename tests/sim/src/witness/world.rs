@@ -50,6 +50,7 @@ pub(super) struct WitnessWorld {
     /// A crashed engine is `None`, and stays down.
     engines: Vec<Option<WitnessEngine>>,
     is_rush: bool,
+    has_burst_set: bool,
     testimony: Testimony,
     reports: ClusterReports,
 }
@@ -84,7 +85,10 @@ impl WitnessWorld {
             let rate_ppm = rng.below(2 * MAX_DRIFT_PPM).cast_signed() - MAX_DRIFT_PPM.cast_signed();
             (site, new_clock(rate_ppm, rng.below(1_000_000 * SECOND)))
         });
-        let mut cluster = Testbed::new(new_clock(0, 0), machines, scenes::license_sets());
+        let has_burst_set = seed >= super::FIRST_BURST_SEED;
+        let sets =
+            if has_burst_set { super::burst::license_sets() } else { scenes::license_sets() };
+        let mut cluster = Testbed::new(new_clock(0, 0), machines, sets);
         for (at_ms, step) in scenes.iter().flat_map(Scene::steps) {
             cluster.set_timer(at_ms - cluster.now_ms, WitnessTimer::Scene(step));
         }
@@ -108,6 +112,7 @@ impl WitnessWorld {
             cluster,
             engines,
             is_rush: false,
+            has_burst_set,
             testimony: Testimony::default(),
             reports,
         }
@@ -131,7 +136,13 @@ impl WitnessWorld {
         }
         let counts = EventCounts::default();
         let mut judge = Judge { truth: &self.testimony, reports: &self.reports, counts };
-        let verdict = self.scenes.iter().try_for_each(|scene| judge.judge_scene(scene));
+        let verdict = self.scenes.iter().try_for_each(|scene| {
+            if self.has_burst_set {
+                judge.judge_burst_bill(scene)
+            } else {
+                judge.judge_scene(scene)
+            }
+        });
         (self.cluster.driver.violations.into_iter().next().or(verdict.err()), judge.counts)
     }
 

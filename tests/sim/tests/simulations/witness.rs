@@ -1,7 +1,7 @@
 //! Short runs of the witness simulation, which compares the cluster's numbers with what engines saw.
 //! See `leasehold_sim::witness`.
 
-use leasehold_sim::witness::{CountingMutation, SCENE_KINDS, run, run_many};
+use leasehold_sim::witness::{CountingMutation, FIRST_BURST_SEED, SCENE_KINDS, run, run_many};
 
 #[test]
 fn each_number_agrees_with_what_engines_saw_or_is_marked_as_unknown() {
@@ -34,4 +34,11 @@ fn the_judge_notices_each_wrong_way_to_count() {
             "{mutation:?} survived"
         );
     }
+}
+
+#[test]
+fn a_burst_set_bills_what_engines_use_above_the_bought_units() {
+    let summary = run_many(FIRST_BURST_SEED..FIRST_BURST_SEED + SCENE_KINDS, &|_, _| {});
+    assert_eq!(summary.failures.into_iter().find_map(|report| report.violation), None);
+    assert!(summary.event_counts.get("burst in Rush: billed") > 0);
 }

@@ -55,6 +55,8 @@ pub(crate) struct CheckoutMove {
     pub(crate) has_call_ended: bool,
     /// [`EngineUsage::uncounted_ms`] at `started_at`.
     pub(crate) uncounted_ms: u64,
+    /// The receipt's age at `started_at`.
+    pub(crate) age_ms: u64,
     pub(crate) started_at: Moment,
 }
 

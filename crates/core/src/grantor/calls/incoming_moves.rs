@@ -38,7 +38,6 @@
 
 use leasehold_types::sdk_contract::RENEWALS_PER_TTL;
 
-use crate::activity::Activity;
 use crate::grantor::calls::checkout_moves::{CheckoutMove, MovePhase, SourceNode};
 use crate::grantor::calls::checkout_table::{CheckoutOrigin, CheckoutState, CheckoutUsage};
 use crate::grantor::calls::engine_requests::RenewalInput;
@@ -181,6 +180,7 @@ impl Grantor {
             is_urgent,
             has_call_ended: false,
             uncounted_ms: 0,
+            age_ms,
             started_at: now.steady,
             receipt,
         });
@@ -458,9 +458,8 @@ impl Grantor {
                 origin.client = checkout_move.receipt.client;
                 origin.engine = checkout_move.engine;
                 origin.tag = self.complete_tag(now.steady, origin.client, tag);
-                let from = checkout_move.receipt.node;
-                self.activity.push(now.steady, Activity::TakenOver { checkout: id, from });
             }
+            self.observe_takeover(now.steady, id);
             let has_call_ended =
                 self.moves.get(id).is_some_and(|checkout_move| checkout_move.has_call_ended);
             let usage = if has_call_ended { CheckoutUsage::HeldBack } else { CheckoutUsage::InUse };

@@ -4,6 +4,7 @@
 //!
 //! * units of a pool that is *closed* to this site, once no request is waiting. For example, a
 //!   backup set is no longer needed, a set's home site is up again, or a contract has ended.
+//! * units of a burst set, once new callers have stopped needing it
 //! * units that this node may no longer grant while it is isolated from the leader
 //!
 //! The response with the new receipt may be lost. The engine then presents the old receipt again,
@@ -14,9 +15,11 @@ use crate::grantor::Grantor;
 use crate::grantor::lease::granting_right::GrantingRight;
 use crate::grantor::message::FeatureUnits;
 use crate::grantor::tenants::reserved_parts::PoolReach;
+use crate::grantor::tenants::reserved_parts::PoolScope;
 use crate::id::{CheckoutId, TenantId};
 use crate::limits::LINES_PER_RECEIPT_MAX;
 use crate::receipt::{ReceiptLine, ReceiptLines};
+use crate::time::Moment;
 use crate::time::Now;
 
 impl Grantor {
@@ -30,13 +33,15 @@ impl Grantor {
     ) -> Option<ReceiptLines> {
         let checkout = self.checkouts.get(id)?;
         // Fast path: every renewal runs this check, and few checkouts have to switch.
-        if !checkout.lines.iter().any(|line| self.should_switch_pool(right, line)) {
+        if !checkout.lines.iter().any(|line| self.should_switch_pool(now.steady, right, line)) {
             return None;
         }
         let old_lines = checkout.lines.clone();
         let tenant = checkout.origin.tag.tenant;
-        let (leaving, staying): (Vec<ReceiptLine>, Vec<ReceiptLine>) =
-            checkout.lines.iter().partition(|line| self.should_switch_pool(right, line));
+        let (leaving, staying): (Vec<ReceiptLine>, Vec<ReceiptLine>) = checkout
+            .lines
+            .iter()
+            .partition(|line| self.should_switch_pool(now.steady, right, line));
         let mut lines = staying;
         let mut replaced = Vec::new();
         for line in leaving {
@@ -87,12 +92,22 @@ impl Grantor {
     /// have joined this node's own units (see `merging.rs`). A grantor with a valid lease also
     /// doesn't switch a line just because it lacks the units. It fetches them from the ledger
     /// instead.
-    fn should_switch_pool(&self, right: GrantingRight, line: &ReceiptLine) -> bool {
+    fn should_switch_pool(&self, now: Moment, right: GrantingRight, line: &ReceiptLine) -> bool {
         let is_out_of_autonomy =
             right != GrantingRight::Leased && !self.may_grant_line(right, line);
         let is_closed = || self.catalog.directory.open_feature_of(line.pool).is_none();
+        // While new callers need burst units, a switch would send the next one there, and hold a unit back for nothing.
+        let is_burst_over = || {
+            self.catalog.is_burst(line.pool)
+                && self
+                    .balances
+                    .get(line.pool)
+                    .is_some_and(|balance| balance.recently_granted(now) == 0)
+        };
         is_out_of_autonomy
-            || (self.queue.len() == 0 && is_closed() && !self.balances.is_bound(line.allocation))
+            || (self.queue.len() == 0
+                && (is_closed() || is_burst_over())
+                && !self.balances.is_bound(line.allocation))
     }
 
     /// Takes free units to replace a line: the same number, of the same feature. The checkout does
@@ -112,7 +127,7 @@ impl Grantor {
         let is_lost = right != GrantingRight::Leased && !self.may_grant_line(right, line);
         let reach = if is_lost { PoolReach::Borrowing } else { PoolReach::OwnAndShared };
         let scope = self.pool_scope(&lines, Some(newest_build), tenant, reach);
-        self.take_units(now, &lines, scope).ok()
+        self.take_units(now, &lines, PoolScope { excludes_burst: !is_lost, ..scope }).ok()
     }
 
     /// Releases the lines that `switch_pool` has replaced and that no valid receipt names any

@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 
 use crate::entitlement::{Date, SetKind};
+use crate::exchange::NamedPool;
 use crate::grantor::LocalDecisions;
 use crate::grantor::message::CheckoutLifetime;
 use crate::grantor::units::pool_directory::PoolDirectory;
@@ -182,7 +183,15 @@ impl CatalogCache {
     /// The key under which a pool's usage is billed: its feature, and production or backup.
     pub(crate) fn billing_key(&self, pool: PoolId) -> Option<(&FeatureId, SetKind)> {
         let spec = self.spec(pool)?;
-        Some((&spec.feature, self.catalog.sets.get(&spec.set)?.kind))
+        Some((&spec.feature, self.catalog.sets.get(&spec.set)?.kind.in_totals()))
+    }
+
+    pub(crate) fn named_pool(&self, pool: PoolId) -> Option<NamedPool> {
+        self.catalog.sets.name_pool(self.spec(pool)?)
+    }
+
+    pub(crate) fn is_burst(&self, pool: PoolId) -> bool {
+        self.directory.has_burst_sets() && self.set_of(pool).is_some_and(SetRecord::is_burst)
     }
 
     /// The lifetime of a checkout that is granted or renewed at `starts_at`.

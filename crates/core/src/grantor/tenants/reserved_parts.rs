@@ -31,6 +31,7 @@ pub(crate) struct PoolScope {
     /// Set only if the tenant has reserved units, so that all other tenants share their queues.
     pub tenant: TenantId,
     pub reach: PoolReach,
+    pub excludes_burst: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,7 +65,7 @@ impl Grantor {
         for (_, owner) in lines.iter().flat_map(|line| self.open_parts(&line.feature, engine_build))
         {
             if owner == tenant {
-                return PoolScope { engine_build, tenant, reach };
+                return PoolScope { tenant, reach, ..scope };
             }
             if reach == PoolReach::Borrowing {
                 scope.reach = reach;
@@ -115,6 +116,9 @@ impl Grantor {
         if scope.reach == PoolReach::Borrowing && is_scarce(&pools) {
             let parts = self.open_parts(feature, scope.engine_build);
             pools.extend(parts.filter(|(_, owner)| *owner != scope.tenant).map(|(part, _)| part));
+        }
+        if scope.excludes_burst {
+            pools.retain(|pool| !self.catalog.is_burst(*pool));
         }
         if scope.reach == PoolReach::ResidentBackup {
             pools.retain(|pool| {

@@ -5,6 +5,7 @@
 //! the fixture that all of them use.
 
 mod allocation_requests;
+mod burst;
 mod check_in;
 mod claims;
 mod client_limits;

@@ -17,6 +17,9 @@
 //! feature of one license set) is *closed*, which means that this site may not draw from it now.
 //! All other pools are *open*.
 //!
+//! Burst units count as those of a closed pool, so the grantor asks for bought units to replace them. It keeps free
+//! ones only while new callers need them.
+//!
 //! Headroom is counted by feature, over all pools that serve the feature. Suppose it were counted
 //! by pool, and pool A is exhausted. A request for A's headroom would be filled from pool B. The
 //! grantor would return these units as B's excess at its next heartbeat, and then request them
@@ -223,9 +226,9 @@ impl Grantor {
         total
     }
 
-    /// Whether this site may draw from the pool now.
+    /// Whether this site may draw from the pool now, and calls may stay on its units.
     fn is_pool_open(&self, pool: PoolId) -> bool {
-        self.catalog.directory.open_feature_of(pool).is_some()
+        self.catalog.directory.open_feature_of(pool).is_some() && !self.catalog.is_burst(pool)
     }
 
     /// Builds the actions that return free units to the reserve. These units are returned:
@@ -249,14 +252,7 @@ impl Grantor {
             return Vec::new();
         }
         let mut by_feature =
-            if is_return_due { self.feature_balances(now.steady) } else { BTreeMap::new() };
-        // Units that waiting requests need don't count as free. If the grantor returned them, the
-        // same operation would request them again.
-        for (feature, units) in self.waiting_units_by_feature() {
-            if let Some(balance) = by_feature.get_mut(&feature) {
-                balance.free = balance.free.saturating_sub(units);
-            }
-        }
+            if is_return_due { self.balances_beyond_waiters(now.steady) } else { BTreeMap::new() };
         let pools_to_check: Vec<PoolId> = if is_return_due {
             self.balances.iter().map(|(pool, _)| pool).collect()
         } else {
@@ -284,6 +280,9 @@ impl Grantor {
                 // All free units go back, because the pool is closed here or this node's replica of
                 // the ledger has diverged.
                 None => free,
+                Some(_) if self.catalog.is_burst(pool) => {
+                    free.saturating_sub(2 * pool_balance.recently_granted(now.steady))
+                }
                 // These units have an autonomy: the node may keep granting them during a partition.
                 // It could not fetch them then, so they stay here.
                 Some(_) if pool_balance.autonomy_ms() > 0 => 0,
@@ -306,6 +305,18 @@ impl Grantor {
         // Pools that were not checked stay recalled.
         self.headroom.recalled = recalled;
         actions
+    }
+
+    /// Units that waiting requests need don't count as free. If the grantor returned them, the same operation would
+    /// request them again.
+    fn balances_beyond_waiters(&self, now: Moment) -> BTreeMap<FeatureId, FeatureBalance> {
+        let mut by_feature = self.feature_balances(now);
+        for (feature, units) in self.waiting_units_by_feature() {
+            if let Some(balance) = by_feature.get_mut(&feature) {
+                balance.free = balance.free.saturating_sub(units);
+            }
+        }
+        by_feature
     }
 
     fn idle_units_of_part(&self, part: PoolId) -> u64 {
@@ -352,7 +363,8 @@ impl Grantor {
                 continue;
             }
             // Headroom is for all tenants, and for engines of any build date.
-            let pools = self.pools_for(&feature, PoolScope::default());
+            let pools = self
+                .pools_for(&feature, PoolScope { excludes_burst: true, ..PoolScope::default() });
             let units_held = balance.free + balance.in_use;
             if pools.is_empty() {
                 continue;

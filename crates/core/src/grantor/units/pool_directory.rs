@@ -25,6 +25,7 @@ pub(crate) struct PoolDirectory {
     /// checkouts continue.
     has_contact_lapsed: bool,
     has_open_pool: bool,
+    has_burst_sets: bool,
     /// The pools of each feature, the preferred one first.
     features: BTreeMap<FeatureId, Vec<CandidatePool>>,
     /// The feature of each pool, and whether the pool is open.
@@ -49,6 +50,7 @@ struct CandidatePool {
 
 impl PoolDirectory {
     pub(crate) fn new(catalog: &Catalog, site: &SiteName) -> Self {
+        let referred = referred_features(catalog, site);
         let mut features: BTreeMap<FeatureId, Vec<CandidatePool>> = BTreeMap::new();
         for (pool, spec) in &catalog.pools {
             let mut may_draw = catalog.sets.check_draw(spec, site);
@@ -64,6 +66,10 @@ impl PoolDirectory {
                 continue;
             }
             let Some(set) = catalog.sets.get(&spec.set).cloned() else { continue };
+            // The other site may have bought units, and can use the burst set itself.
+            if set.is_burst() && referred.contains(&spec.feature) {
+                continue;
+            }
             let candidate = CandidatePool {
                 pool: *pool,
                 rank: preference_rank(&set, site),
@@ -89,13 +95,18 @@ impl PoolDirectory {
             has_open_pool: pools.values().any(|(_, is_open)| *is_open),
             features,
             pools,
-            referred: referred_features(catalog, site),
+            referred,
+            has_burst_sets: catalog.sets.iter().any(|(_, set)| set.is_burst()),
         }
     }
 
     /// Whether a caller for whom this site has no units should try another site.
     pub(crate) fn is_referred(&self, feature: &FeatureId) -> bool {
         self.referred.contains(feature)
+    }
+
+    pub(crate) fn has_burst_sets(&self) -> bool {
+        self.has_burst_sets
     }
 
     pub(crate) fn has_entitlement(&self) -> bool {
@@ -265,10 +276,9 @@ fn referred_features(catalog: &Catalog, site: &SiteName) -> BTreeSet<FeatureId> 
         return BTreeSet::new();
     }
     let features_of = |selects: &dyn Fn(&PoolSpec, &SetRecord) -> bool| -> BTreeSet<FeatureId> {
-        let specs = catalog
-            .pools
-            .values()
-            .filter(|spec| catalog.sets.get(&spec.set).is_some_and(|set| selects(spec, set)));
+        let specs = catalog.pools.values().filter(|spec| {
+            catalog.sets.get(&spec.set).is_some_and(|set| !set.is_burst() && selects(spec, set))
+        });
         specs.map(|spec| spec.feature.clone()).collect()
     };
     let is_open_here = |spec: &PoolSpec| catalog.sets.check_draw(spec, site).is_ok();
@@ -283,13 +293,14 @@ fn referred_features(catalog: &Catalog, site: &SiteName) -> BTreeSet<FeatureId> 
     &(&backed_up - &backed_up_here) | &(&standing_by & &features_of(&is_open_at_home))
 }
 
-/// This site's own sets come first, then sets for all sites, sets of other sites, and backup sets.
+/// This site's own sets come first, then sets for all sites, sets of other sites, backup sets, and burst sets.
 fn preference_rank(set: &SetRecord, site: &SiteName) -> u8 {
     match (set.kind, &set.home) {
         (SetKind::Production, Some(home)) if home == site => 0,
         (SetKind::Production, None) => 1,
         (SetKind::Production, Some(_)) => 2,
         (SetKind::Backup, _) => 3,
+        (SetKind::Burst, _) => 4,
     }
 }
 

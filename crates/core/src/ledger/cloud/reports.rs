@@ -187,6 +187,7 @@ impl Ledger {
             holders: self.reported_holders().take(SETS_MAX).collect(),
             earlier: Vec::new(),
             days: Vec::new(),
+            sets: Vec::new(),
             engines: self.cloud.engine_versions.list(),
             entitlement: None,
             entitlement_part: None,

@@ -29,6 +29,7 @@ pub(crate) struct StubVendor {
     pub(crate) has_forgotten: bool,
     /// Whether the vendor stores the days of earlier series.
     pub(crate) knows_earlier_days: bool,
+    pub(crate) knows_sets: bool,
 }
 
 pub(crate) const URL: &str = "https://licenses.example";
@@ -47,6 +48,7 @@ impl StubVendor {
             keys: None,
             has_forgotten: false,
             knows_earlier_days: true,
+            knows_sets: true,
         }
     }
 
@@ -85,6 +87,7 @@ impl StubVendor {
         let mut reply = VendorReply::new(cluster, series, seq, digest, self.verdict);
         reply.has_forgotten = self.has_forgotten;
         reply.knows_earlier_days = self.knows_earlier_days && report.has_earlier_days();
+        reply.knows_sets = self.knows_sets && !report.sets.is_empty();
         let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
         reply.entitlement = self
             .entitlement
@@ -249,6 +252,7 @@ fn each_day_is_reported_until_the_vendor_has_all_of_it() {
         series,
         counted,
         by_tenant: Default::default(),
+        by_set: Default::default(),
         day: None,
     };
     apply_ok(&mut ledger, &Command::CountReports { node: NodeId(1), reports: vec![late] });

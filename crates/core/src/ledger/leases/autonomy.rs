@@ -137,7 +137,8 @@ impl Ledger {
 
     /// Whether the node is isolated: its lease is live, but no heartbeat arrived for as long as a
     /// lease lasts.
-    pub(crate) fn is_isolated(&self, node: NodeId) -> bool {
+    #[must_use]
+    pub fn is_isolated(&self, node: NodeId) -> bool {
         self.lease(node).is_some_and(|lease| lease.is_isolated)
     }
 

@@ -2,6 +2,7 @@
 //! totals, the dashboard's sessions, revoked certificates, the digests by which replicas are compared,
 //! and the format level that all nodes can apply.
 
+pub(super) mod by_set;
 pub(super) mod days;
 pub(super) mod digest;
 pub(super) mod divergence;

@@ -141,6 +141,7 @@ mod tests {
             series: Series(7),
             counted: UsageCounts::default(),
             by_tenant: Default::default(),
+            by_set: Default::default(),
             day: None,
         }
     }

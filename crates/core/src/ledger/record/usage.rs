@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::by_set::UsageBySet;
 use crate::entitlement::Date;
 use crate::id::{FeatureId, NodeId};
 use crate::ledger::command::{CommandRefusal, MemberChange};
@@ -43,6 +44,9 @@ pub struct AggregatedUsage {
     /// `None` until usage has a tenant, which needs format level 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     months: Option<UsageByMonth>,
+    /// The newest second whose burst use was counted, as Unix time.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) last_burst_s: u64,
 }
 
 /// The usage of one series.
@@ -65,6 +69,9 @@ pub struct SeriesUsageTotals {
     /// grants nothing, so no journal has usage of this series. Always false below format level 2.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) is_unused: bool,
+    /// From format level 4 on.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) sets: UsageBySet,
 }
 
 /// The number and digest of a segment that was added to the totals.
@@ -158,6 +165,7 @@ impl AggregatedUsage {
             totals.acknowledged = UsageCounts::default();
             totals.acknowledgment_resets = totals.acknowledgment_resets.saturating_add(1);
             totals.days.reset_acknowledged();
+            totals.sets.reset_acknowledged();
         }
     }
 
@@ -214,7 +222,7 @@ impl Ledger {
         if !self.nodes.contains_key(&node) {
             return Err(CommandRefusal::UnknownNode { node });
         }
-        let Segment { series, number, counted, day, by_tenant } = segment;
+        let Segment { series, number, counted, day, by_tenant, by_set } = segment;
         let digest = segment.digest();
         let last = self.usage.last_segments.get(&node).copied().unwrap_or_default();
         let is_retry = *number == last.number && digest == last.digest;
@@ -234,6 +242,7 @@ impl Ledger {
         // Segments from before format level 2 have no day.
         let has_day = day.is_some();
         let is_series_known = self.add_to_totals(*series, counted, by_tenant, has_day, *day);
+        self.add_work_by_set(*series, *day, by_set);
         if !is_series_known {
             let change =
                 MemberChange::UsageDropped(DroppedSegments { first: *number, last: *number });
@@ -261,14 +270,17 @@ impl Ledger {
             if !self.usage.reports.insert_if_new(report, self.clock_ms, self.level) {
                 continue;
             }
-            let EngineReport { series, counted, by_tenant, day, .. } = report;
-            let is_series_known = self.add_to_totals(*series, counted, by_tenant, true, *day);
+            let EngineReport { series, counted, by_tenant, by_set, day, .. } = report;
             // A restored node may have received the report before it opened a lease. The series of
             // that time looked unused, so `begin_series` may have deleted it. Add the usage to the
             // current series instead.
-            if !is_series_known {
-                self.add_to_totals(self.usage.totals.series, counted, by_tenant, true, *day);
-            }
+            let series = if self.usage.totals_mut(*series).is_some() {
+                *series
+            } else {
+                self.usage.totals.series
+            };
+            self.add_to_totals(series, counted, by_tenant, true, *day);
+            self.add_work_by_set(series, *day, by_set);
         }
         if self.level >= Level(4) {
             self.usage.reports.limit_gaps(reports);

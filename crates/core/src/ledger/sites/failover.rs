@@ -479,7 +479,9 @@ impl Ledger {
             self.sets.get(set).ok_or_else(|| CommandRefusal::UnknownSet { set: set.clone() })?;
         match record.kind {
             SetKind::Backup => Ok(record.state),
-            SetKind::Production => Err(CommandRefusal::NotBackup { set: set.clone() }),
+            SetKind::Production | SetKind::Burst => {
+                Err(CommandRefusal::NotBackup { set: set.clone() })
+            }
         }
     }
 

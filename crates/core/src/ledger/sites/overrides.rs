@@ -62,11 +62,12 @@ impl Ledger {
     /// The sets that have a placement by operators. These are overrides, too, but they may be meant
     /// to last, so no alert fires for them. A placement is left out if its only setting is manual
     /// activation, because [`Ledger::overrides`] already lists that. So is a set with an unlimited
-    /// autonomy, which is the recommended layout for two sites.
+    /// autonomy, which is the recommended layout for two sites, and a burst set with a limit.
     #[must_use]
     pub fn placed_sets(&self) -> Vec<(OverrideTarget, &OperatorOverride)> {
         let mut placed = Vec::new();
-        for (name, _) in self.sets.iter().filter(|(_, set)| !set.is_unlimited()) {
+        for (name, _) in self.sets.iter().filter(|(_, set)| !set.is_unlimited() && !set.is_burst())
+        {
             let Some((order, placement)) = self.placement(name) else { continue };
             let activation = placement.activation.filter(|mode| *mode == FailoverMode::Manual);
             let has_other_settings = *placement != Placement { activation, ..Placement::default() };

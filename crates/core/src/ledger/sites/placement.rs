@@ -52,6 +52,9 @@ pub struct Placement {
     pub deactivation: Option<FailoverMode>,
     /// How long an outage must last before it activates the backup set.
     pub activate_after_ms: Option<u64>,
+    /// The most units of each feature that a burst set may grant. It needs format level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limit: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -157,13 +160,14 @@ impl Placement {
         if keep > entitled { Err(PlacementError::KeepsMore { keep, entitled }) } else { Ok(()) }
     }
 
-    /// Rejects fields that apply only to the other kind of set.
+    /// Rejects fields that apply only to another kind of set.
     fn validate_fields_for(&self, set_kind: SetKind, level: Level) -> Result<(), PlacementError> {
+        let may_have_home = level >= UNLIMITED_LEVEL && set_kind == SetKind::Backup;
         // Each field has the name by which operators set it.
         let production_fields = [
-            ("home", self.home.is_some() && level < UNLIMITED_LEVEL),
+            ("home", self.home.is_some() && !may_have_home),
             ("away", self.away.is_some()),
-            ("autonomy", self.autonomy_ms.is_some() && level < UNLIMITED_LEVEL),
+            ("autonomy", self.autonomy_ms.is_some() && !may_have_home),
         ];
         let backup_fields = [
             ("covers", self.covers.is_some()),
@@ -172,13 +176,17 @@ impl Placement {
             ("stand_down", self.deactivation.is_some()),
             ("activate_after", self.activate_after_ms.is_some()),
         ];
-        let (forbidden_fields, other_kind) = match set_kind {
-            SetKind::Production => (&backup_fields[..], SetKind::Backup),
-            SetKind::Backup => (&production_fields[..], SetKind::Production),
-        };
-        if let Some((field, _)) = forbidden_fields.iter().find(|(_, is_given)| *is_given) {
-            let field = (*field).to_owned();
-            return Err(PlacementError::WrongSetKind { field, kind: other_kind });
+        let burst_fields = [("limit", self.limit.is_some())];
+        for (kind, fields) in [
+            (SetKind::Production, &production_fields[..]),
+            (SetKind::Backup, &backup_fields),
+            (SetKind::Burst, &burst_fields),
+        ] {
+            if let Some((field, _)) =
+                fields.iter().find(|(_, is_given)| *is_given && kind != set_kind)
+            {
+                return Err(PlacementError::WrongSetKind { field: (*field).to_owned(), kind });
+            }
         }
         Ok(())
     }
@@ -270,6 +278,7 @@ impl SetRecord {
                 let autonomy_ms = autonomy_ms.unwrap_or(default_ms);
                 self.autonomy_ms = if self.home.is_some() { autonomy_ms } else { 0 };
             }
+            SetKind::Burst => {}
             SetKind::Backup => {
                 if let Some(home) = home
                     && autonomy_ms == Some(UNLIMITED_AUTONOMY_MS)
@@ -313,8 +322,9 @@ impl Ledger {
         let is_recent = |set: &LicenseSet| {
             today.days_since_epoch().saturating_sub(set.starts.days_since_epoch()) <= days
         };
-        let unplaced =
-            sets.iter().filter(|set| is_recent(set) && self.placement(&set.name).is_none());
+        let unplaced = sets.iter().filter(|set| {
+            is_recent(set) && self.placement(&set.name).is_none() && self.burst_limit(set).is_none()
+        });
         let pairs = unplaced.filter_map(|new| {
             let replaces = |old_name: &&SetName| {
                 // The old set may be gone from the entitlement.
@@ -361,6 +371,9 @@ impl Ledger {
             self.placements.insert(set.clone(), (operator_override, placement.clone()));
         }
         self.rebuild_set_record(&license_set);
+        if license_set.kind == SetKind::Burst {
+            self.apply_burst_limits()?;
+        }
         self.fit_policy_to_sets();
         self.update_autonomies();
         // Makes the nodes refresh their cached copy of the cluster-wide settings.

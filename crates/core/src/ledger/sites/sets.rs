@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::analysis::shortfall::shortfalls;
 use crate::entitlement::{Date, Entitlement, LicenseSet, SetKind, covers};
+use crate::exchange::NamedPool;
 use crate::id::{NodeId, PoolId, SetName, SiteName};
 use crate::ledger::command::{ActionRefusal, CommandOutcome, CommandRefusal};
 use crate::ledger::event::EventKind;
@@ -108,7 +109,7 @@ const EXPIRY_WARNING_DAYS: [u64; 3] = [30, 7, 1];
 pub enum SetState {
     /// Nodes may draw its units.
     Active,
-    /// A backup set (standby licenses for outages) that is not needed.
+    /// A backup set (standby licenses for outages) that is not needed, or a burst set that operators have turned off.
     Standby,
     /// A backup set that is no longer needed. Units that come back are not granted again.
     Draining,
@@ -182,6 +183,14 @@ impl SetTable {
         self.records.iter()
     }
 
+    pub(crate) fn name_pool(&self, pool: &PoolSpec) -> Option<NamedPool> {
+        Some(NamedPool {
+            set: pool.set.clone(),
+            kind: self.get(&pool.set)?.kind,
+            feature: pool.feature.clone(),
+        })
+    }
+
     /// The sets as they would be after a long outage of `lost`, with the `activated` ones active.
     #[must_use]
     pub(crate) fn after_outage(&self, lost: &SiteName, activated: &[SetName]) -> Self {
@@ -230,7 +239,7 @@ impl SetRecord {
             kind: set.kind,
             contract: ContractPhase::on_day(set, today),
             state: match (set.kind, previous) {
-                (SetKind::Production, _) => SetState::Active,
+                (SetKind::Production | SetKind::Burst, _) => SetState::Active,
                 (SetKind::Backup, None) => SetState::Standby,
                 (SetKind::Backup, Some(old)) if old.kind == SetKind::Backup => old.state,
                 // A production set becomes a backup set. Its allocated units must come back first.
@@ -258,6 +267,11 @@ impl SetRecord {
     #[must_use]
     pub fn is_unlimited(&self) -> bool {
         self.autonomy_ms == UNLIMITED_AUTONOMY_MS
+    }
+
+    #[must_use]
+    pub fn is_burst(&self) -> bool {
+        self.kind == SetKind::Burst
     }
 
     /// Whether this is a backup set whose units stay at its home, which can activate it without a quorum.
@@ -352,6 +366,9 @@ impl Ledger {
         let mut record = SetRecord::new(set, self.today, self.sets.get(&set.name));
         let placement = self.placements.get(&set.name).map(|(_, placement)| placement);
         record.apply_placement(placement.unwrap_or(&Placement::default()), set.autonomy_s);
+        if self.burst_limit(set) == Some(0) {
+            record.state = SetState::Standby;
+        }
         self.sets.records.insert(set.name.clone(), record);
     }
 

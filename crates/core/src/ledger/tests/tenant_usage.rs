@@ -107,7 +107,10 @@ fn many_tenants_fill_several_segments_that_each_add_up() {
         by_tenant.add_all(&segment.by_tenant);
     }
     assert_eq!(journal.sealed().count(), 3);
-    assert_eq!(MeteredUsage { counted: journal.pending_usage(), by_tenant }, usage);
+    assert_eq!(
+        MeteredUsage { counted: journal.pending_usage(), by_tenant, by_set: Default::default() },
+        usage
+    );
 }
 
 #[test]
@@ -152,7 +155,7 @@ fn usage(recognitions: impl IntoIterator<Item = (u32, u64)>) -> MeteredUsage {
 }
 
 /// A report without a day, for a series that the ledger does not have.
-fn report(number: u64, MeteredUsage { counted, by_tenant }: MeteredUsage) -> EngineReport {
+fn report(number: u64, MeteredUsage { counted, by_tenant, by_set }: MeteredUsage) -> EngineReport {
     let engine = EngineId([1; 16]);
     EngineReport {
         engine,
@@ -162,6 +165,7 @@ fn report(number: u64, MeteredUsage { counted, by_tenant }: MeteredUsage) -> Eng
         counted,
         day: None,
         by_tenant,
+        by_set,
     }
 }
 
@@ -172,6 +176,7 @@ fn aggregate(ledger: &mut Ledger, day: &str, usage: MeteredUsage) -> Command {
         counted: usage.counted,
         day: Some(date(day)),
         by_tenant: usage.by_tenant,
+        by_set: usage.by_set,
     };
     let command = Command::AggregateUsage { node: NODE, segment };
     apply_ok(ledger, &command);

@@ -132,11 +132,12 @@ impl Ledger {
             self.pools.update(id, |pool| pool.set_entitled(Units::ZERO));
         }
         for set in &entitlement.sets {
+            let limit = self.burst_limit(set).filter(|limit| *limit > 0).unwrap_or(u64::MAX);
             for entitled in &set.features {
                 let key = (set.name.clone(), entitled.feature.clone());
                 // The fallback is never used, because `Entitlement::open_with_parser` has rejected
                 // higher numbers.
-                let units = Units::new(entitled.units).unwrap_or(Units::MAX);
+                let units = Units::new(entitled.units.min(limit)).unwrap_or(Units::MAX);
                 if let Some(id) = existing_ids.get(&key)
                     && self.pools.update(*id, |pool| pool.set_entitled(units))
                 {

@@ -302,6 +302,11 @@ fn member_record() -> impl Strategy<Value = Command> {
         (node(), number())
             .prop_map(|(node, epoch)| Command::ConfirmStopped { node, epoch: Epoch(epoch) }),
         Just(Command::RecordBackup),
+        any::<(u64, u64)>().prop_map(|(unix_s, units)| {
+            let second =
+                crate::usage::history::BurstSecond { unix_s, units: vec![(PoolId(0), units)] };
+            Command::CountBurstUse { seconds: vec![("2026-12-01".parse().unwrap(), second)] }
+        }),
         (0..3_u64).prop_map(|id| Command::RevokeCertificate {
             id: CertificateId(id),
             holder: Default::default()
@@ -351,6 +356,7 @@ fn engine_report() -> impl Strategy<Value = EngineReport> {
             series,
             counted,
             by_tenant,
+            by_set: Default::default(),
             day: None,
         }
     })

@@ -66,6 +66,7 @@ pub(super) fn steer(ledger: &Ledger, command: &mut CloudCommand, choice: usize) 
         let serial = ledger.entitlement_serial().unwrap_or(0).saturating_add(choice as u64 % 2);
         let sets = vec![production_set("all", &[("cpa", 20), ("asr.tier1", 10)])];
         let vendor = StubVendor {
+            knows_sets: true,
             verdict: verdicts[choice % verdicts.len()],
             entitlement: Some(entitlement(serial.max(1), sets)),
             keys: Some(StubVendor::key_set(choice as u64 % 7 + 1)),

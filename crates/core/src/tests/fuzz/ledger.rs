@@ -111,7 +111,7 @@ fn the_fuzz_tests_generate_every_command() {
 }
 
 /// The number of variants of [`Command`].
-const COMMAND_KINDS: usize = 42;
+const COMMAND_KINDS: usize = 43;
 
 /// The match has no `_`, so a new command does not compile until it is added here.
 fn command_name(command: &Command) -> &'static str {
@@ -138,6 +138,7 @@ fn command_name(command: &Command) -> &'static str {
         Command::RecordConfiguration { .. } => "RecordConfiguration",
         Command::ConfirmStopped { .. } => "ConfirmStopped",
         Command::RecordBackup => "RecordBackup",
+        Command::CountBurstUse { .. } => "CountBurstUse",
         Command::RevokeCertificate { .. } => "RevokeCertificate",
         Command::Holder { .. } => "Holder",
         Command::Unfence { .. } => "Unfence",
@@ -247,9 +248,8 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
             heartbeats.iter_mut().for_each(|sent| sent.epoch = view_of(&sent.node).newest_epoch);
         }
         Command::Operate { node, epoch, operation, actions } => {
-            let view = view_of(node);
-            *epoch = view.newest_epoch;
-            *operation = view.operation.saturating_add(1);
+            *epoch = view_of(node).newest_epoch;
+            *operation = view_of(node).operation.saturating_add(1);
             steer_actions(ledger, actions, index);
         }
         Command::Allocate { node, epoch, .. }
@@ -304,6 +304,7 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
         | Command::SignIn(_)
         | Command::RecordConfiguration { .. }
         | Command::RecordBackup
+        | Command::CountBurstUse { .. }
         | Command::RevokeCertificate { .. }
         | Command::RecordMemberChange { .. } => {}
     }

@@ -8,6 +8,7 @@
 //! and says for how many seconds its counts of calls are not exact.
 
 mod block;
+mod burst;
 mod callers;
 mod column;
 mod double_grants;
@@ -26,6 +27,7 @@ mod tenants;
 use std::collections::BTreeMap;
 
 pub use block::{HistoryBlock, LocationFilter, MAX_SLOTS, MalformedHistory, UseBySlot};
+pub use burst::BurstSecond;
 pub use health::{CallerHealth, HEALTH_WINDOW_S, HarmedCalls};
 pub use policy_denials::{PolicyDenials, RuleCount};
 pub use recorder::{HistoryRecorder, LatestNodeReport, POLL_INTERVAL_MS};

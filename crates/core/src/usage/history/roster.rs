@@ -1,7 +1,7 @@
 //! What the recorder needs from the ledger. Reading the ledger holds a lock, so the caller takes
 //! this copy first.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::entitlement::SetKind;
 use crate::id::{Epoch, FeatureId, NodeId, PoolId, SiteName};
@@ -19,6 +19,9 @@ pub struct ClusterRoster {
     /// After this time, a checkout that was not renewed has expired everywhere.
     pub(super) checkout_hold_ms: u64,
     pub(super) has_policy: bool,
+    pub(super) burst_pools: Vec<PoolId>,
+    /// The pools of `bought`, for the features that have a burst pool.
+    pub(super) bought_beside_burst: BTreeMap<PoolId, u64>,
 }
 
 #[derive(Clone, Debug)]
@@ -38,18 +41,27 @@ impl ClusterRoster {
         let pools = ledger.pools().iter();
         let bounded = pools.clone().filter(|(_, pool)| pool.reserve >= 0);
         let mut bought: BTreeMap<FeatureId, u64> = BTreeMap::new();
-        for (_, pool) in pools.clone() {
+        let burst = pools.clone().filter(|(id, _)| ledger.is_burst(**id));
+        let burst_features: BTreeSet<&FeatureId> =
+            burst.clone().map(|(_, pool)| &pool.spec.feature).collect();
+        let mut bought_beside_burst = BTreeMap::new();
+        for (id, pool) in pools.clone() {
             let units = bought.entry(pool.spec.feature.clone()).or_default();
             let set = ledger.sets().get(&pool.spec.set);
             if set.is_some_and(|set| set.kind == SetKind::Production)
                 && ledger.sets().check_grantable(&pool.spec).is_ok()
             {
                 *units = units.saturating_add(pool.spec.entitled.get());
+                if burst_features.contains(&pool.spec.feature) {
+                    bought_beside_burst.insert(*id, pool.spec.entitled.get());
+                }
             }
         }
         Self {
             max_units: bounded.map(|(id, pool)| (*id, pool.spec.entitled.get())).collect(),
             bought,
+            burst_pools: burst.map(|(id, _)| *id).collect(),
+            bought_beside_burst,
             has_policy: !ledger.policy().is_empty(),
             members: members.collect(),
             features: pools.map(|(id, pool)| (*id, pool.spec.feature.clone())).collect(),

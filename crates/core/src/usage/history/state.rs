@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::burst::BurstMeter;
 use super::callers::UndecidedCaller;
 use super::stops::PlannedStops;
 use super::{CallerHealth, ClusterRoster};
@@ -39,6 +40,8 @@ pub struct RecorderState {
     pub(super) ended_outages: Vec<ServiceOutage>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) stops: PlannedStops,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) burst: BurstMeter,
 }
 
 impl RecorderState {
@@ -53,6 +56,7 @@ impl RecorderState {
         self.since_s = if self.since_s == 0 { second } else { self.since_s.min(second) };
         self.health.restart_at(second);
         self.undecided.clear();
+        self.burst = BurstMeter::default();
         self.stops = PlannedStops::default();
         self.unseen_calls_until_s.clear();
     }

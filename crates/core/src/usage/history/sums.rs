@@ -97,6 +97,10 @@ impl UseSums {
             .extend(self.by_pool.iter().filter(|(_, units)| **units > 0).map(|(pool, _)| pool));
     }
 
+    pub(super) fn of_pool(&self, pool: PoolId) -> u64 {
+        self.by_pool.get(&pool).copied().unwrap_or(0)
+    }
+
     /// The units of each feature that are in use in the whole cluster.
     pub(super) fn in_use(&self) -> impl Iterator<Item = (&FeatureId, u64)> {
         self.by_feature.iter().filter_map(|(feature, units)| Some((feature, *units.get(&None)?)))

@@ -25,7 +25,11 @@ pub(crate) fn bootstrap_command(key: &SigningKey, timings: Timings, level: Level
 }
 
 pub(crate) fn install_command(key: &SigningKey, serial: u64, sets: Vec<LicenseSet>) -> Command {
-    Command::install_entitlement(new_entitlement(serial, sets).sign(key))
+    let entitlement = new_entitlement(serial, sets);
+    Command::InstallEntitlement {
+        envelope: entitlement.sign(key),
+        parser: entitlement.required_parser(),
+    }
 }
 
 pub(crate) fn new_entitlement(serial: u64, sets: Vec<LicenseSet>) -> Entitlement {

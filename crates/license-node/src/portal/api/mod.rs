@@ -86,7 +86,7 @@ fn operations() -> Vec<(&'static str, Operation)> {
         ("/statements", get(&["after", "limit"], statements::list)),
         ("/statements", post(CloseMonths, statements::close)),
         ("/statements/{month}", get(&["customer_id"], statements::show)),
-        ("/statements/{month}/csv", get(&["customer_id"], statements::show_csv)),
+        ("/statements/{month}/csv", get(&["customer_id", "by_set"], statements::show_csv)),
         ("/statements/{month}/preview", get(&[], statements::preview)),
         ("/events", get(&["after", "limit", "installation", "notices"], events::list)),
     ]

@@ -47,7 +47,8 @@ pub(super) async fn show(request: ApiRequest) -> Answer {
 
 pub(super) async fn show_csv(request: ApiRequest) -> Answer {
     let mut csv = Vec::new();
-    write_csv(&closed_statement(&request).await?, &mut csv)?;
+    let by_set = request.optional("by_set")?.unwrap_or(false);
+    write_csv(&closed_statement(&request).await?, by_set, &mut csv)?;
     Ok(([(CONTENT_TYPE, "text/csv; charset=utf-8")], csv).into_response())
 }
 

@@ -245,7 +245,11 @@ fn set_fields(
     let field = |name, label, initial: fn(&LicenseSet) -> String, input| {
         visit.field(name, label, &model.map(initial).unwrap_or_default(), input)
     };
-    let kinds = [("production", "Production"), ("backup", "Backup, for outages")];
+    let kinds = [
+        ("production", "Production"),
+        ("backup", "Backup, for outages"),
+        ("burst", "Burst, paid by use"),
+    ];
     let kinds = Input::Choice(kinds.map(|(kind, label)| (kind.into(), label.into())).into());
     let features = |set: &LicenseSet| {
         set.features.iter().map(|line| format!("{} {}\n", line.feature, line.units)).collect()
@@ -291,7 +295,8 @@ fn parse_set(visit: &Visit, name_field: &str) -> Result<LicenseSet, Rejection> {
     let kind = match visit.fields.text("kind") {
         "production" => SetKind::Production,
         "backup" => SetKind::Backup,
-        _ => return Err(invalid("kind", "expected production or backup")),
+        "burst" => SetKind::Burst,
+        _ => return Err(invalid("kind", "expected production, backup or burst")),
     };
     let sites = visit.fields.text("covers").split([',', ' ']).filter(|site| !site.is_empty());
     let lines = visit.fields.text("features").lines().filter(|line| !line.trim().is_empty());
@@ -333,6 +338,7 @@ fn check_set(set: &LicenseSet) -> Result<(), Rejection> {
         Invalid::EndBeforeStart { .. } => {
             return Err(invalid("contract_end", "the last day is before the first day"));
         }
+        Invalid::BurstWithSites { .. } => "kind",
         Invalid::BackupWithoutCovers { .. }
         | Invalid::ProductionWithCovers { .. }
         | Invalid::DuplicateCover { .. }

@@ -15,6 +15,7 @@ use crate::access::Permission::CloseMonths;
 use crate::billing::{Account, Statement, StatementRow, UnreportedCluster};
 use crate::calendar::{Month, today};
 use crate::office::Office;
+use crate::set_billing::SetRow;
 use crate::statement_csv::write_csv;
 
 /// Bounds what statements cost a server.
@@ -96,8 +97,10 @@ pub(super) async fn show(visit: &Visit, loader: &StatementLoader) -> anyhow::Res
     Ok(match visit.fields.path.as_str() {
         "/statement.csv" => {
             let mut csv = Vec::new();
-            write_csv(&statement, &mut csv)?;
-            Answer::file(&(name + ".csv"), "text/csv; charset=utf-8", csv)
+            let by_set = visit.fields.text("by_set") == "true";
+            write_csv(&statement, by_set, &mut csv)?;
+            let ending = if by_set { "-by-set.csv" } else { ".csv" };
+            Answer::file(&(name + ending), "text/csv; charset=utf-8", csv)
         }
         "/statement.json" => {
             Answer::file(&(name + ".json"), "application/json", serde_json::to_vec(&*statement)?)
@@ -130,6 +133,9 @@ fn page(visit: &Visit, statement: &Statement) -> anyhow::Result<Page> {
         Section::new("State", [state, Block::Buttons(downloads(month).into())]),
         Section::new("Usage", usage_blocks(visit, statement)),
     ];
+    if statement.sets.iter().any(|row| row.set.is_some()) {
+        sections.push(Section::new("By license set", set_blocks(visit, statement)));
+    }
     if !statement.unreported.is_empty() {
         let cells = |row: &UnreportedCluster| {
             [
@@ -207,6 +213,50 @@ fn usage_blocks(visit: &Visit, statement: &Statement) -> Vec<Block> {
     let rows = of_customer(visit, &statement.rows, |row| &row.account);
     let table = paged_table(visit, "rows", &headers, &rows, cells);
     vec![Block::Note(note.into()), Block::Form(filter), Block::Table(table)]
+}
+
+fn set_blocks(visit: &Visit, statement: &Statement) -> [Block; 3] {
+    let cells = |row @ SetRow { work, .. }: &SetRow| {
+        [
+            account_cell(&work.account),
+            row.set
+                .as_ref()
+                .map_or("not known".to_owned(), |set| format!("{set} ({})", work.kind))
+                .into(),
+            work.feature.as_str().into(),
+            work.period.as_str().into(),
+            count_cell(work.recognitions),
+            count_cell(work.syntheses),
+            count_cell(work.cpa_results),
+            count_cell(row.burst_seconds),
+            count_cell(row.highest_peak()),
+            count_cell(row.burst_peak_sum),
+        ]
+    };
+    let headers = [
+        "Installation",
+        "Set",
+        "Feature",
+        "Period",
+        "#Recognitions",
+        "#Syntheses",
+        "#CPA results",
+        "#Burst unit-seconds",
+        "#Highest peak",
+        "#Sum of daily peaks",
+    ];
+    let rows = of_customer(visit, &statement.sets, |row| &row.work.account);
+    [
+        Block::Note(
+            "This is the same work as above. Time and peaks are those above the bought units."
+                .into(),
+        ),
+        Block::Table(paged_table(visit, "sets", &headers, &rows, cells)),
+        Block::Buttons(vec![Button::link(
+            "CSV by set",
+            url(".csv", statement.month) + "&by_set=true",
+        )]),
+    ]
 }
 
 /// The rows whose customer's name contains the filter's text.

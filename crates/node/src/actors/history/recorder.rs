@@ -1,6 +1,6 @@
 //! The recorder actor: at the leader, it polls the activity logs of all nodes, drives the
 //! [`HistoryRecorder`], and sends each record to the history actor of every node. It also proposes
-//! the outages that it finds to the ledger.
+//! the outages and the burst use that it finds to the ledger.
 //!
 //! It never touches a disk, so the other nodes get their records whatever the leader's disk does.
 
@@ -8,12 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
+use jiff::Timestamp;
 use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_core::activity::{ActivityPage, ActivityRequest};
 use leasehold_core::id::NodeId;
 use leasehold_core::ledger::OUTAGES_LEVEL;
 use leasehold_core::ledger::command::Command;
 use leasehold_core::time::Moment;
+use leasehold_core::usage::history::BurstSecond;
 use leasehold_core::usage::history::{
     ClusterRoster, HistoryRecorder, LatestNodeReport, MinuteRecord, POLL_INTERVAL_MS,
 };
@@ -171,6 +173,7 @@ impl RecorderTask {
         let completed = recorder.advance(cluster_now(context), &roster, &reports, &without_log);
         context.history.set_pool_peaks(recorder.pool_peaks());
         self.propose_outages(recorder);
+        self.propose_burst_use(recorder);
         self.publish(completed, recorder.current());
     }
 
@@ -204,6 +207,22 @@ impl RecorderTask {
         });
         if !commands.is_empty() {
             tokio::spawn(async move { context.propose(commands).await.ok() });
+        }
+    }
+
+    fn propose_burst_use(&self, recorder: &mut HistoryRecorder) {
+        let context = self.context.clone();
+        let with_day = |second: &BurstSecond| {
+            let time = Timestamp::from_second(second.unix_s.cast_signed()).ok()?;
+            Some((context.calendar.day_at(time)?, second.clone()))
+        };
+        let seconds: Vec<_> = context.consensus.read(|replica| {
+            recorder.unstored_burst_use(&replica.ledger).iter().filter_map(with_day).collect()
+        });
+        if !seconds.is_empty() {
+            tokio::spawn(async move {
+                context.propose(vec![Command::CountBurstUse { seconds }]).await.ok()
+            });
         }
     }
 

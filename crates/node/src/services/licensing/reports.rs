@@ -14,6 +14,7 @@ use std::sync::{Mutex, PoisonError};
 use bytes::Bytes;
 use leasehold_core::grantor::message::EngineUsage;
 use leasehold_core::id::{ClientId, EngineId, FeatureId};
+use leasehold_core::ledger::SET_USAGE_LEVEL;
 use leasehold_core::limits::{ITEMS_PER_REQUEST_MAX, REPORTS_WAITING_MAX, SEQUENCE_NUMBER_MAX};
 use leasehold_core::usage::{EngineReport, MeteredUsage};
 use leasehold_wire::v1;
@@ -109,14 +110,15 @@ impl LicensingService {
             let v1::ReportItem { receipt, usage, overrun_ms } = item;
             ReportedItem::parse(index, receipt, usage, overrun_ms, bearer)
         });
-        let (MeteredUsage { counted, by_tenant }, uncounted) =
+        let (MeteredUsage { counted, by_tenant, by_set }, uncounted) =
             self.attribute_usage(client, reports.collect::<Result<_, _>>()?).await?;
         // The series identifies the usage totals that the report is added to.
         let (received_ms, series) = self
             .consensus
             .read(|replica| (replica.ledger.clock_ms(), replica.ledger.usage().totals.series));
         let day = self.calendar.day_of_work(age_ms);
-        let report = EngineReport { engine, number, received_ms, series, counted, day, by_tenant };
+        let report =
+            EngineReport { engine, number, received_ms, series, counted, day, by_tenant, by_set };
         let waiting = self.journal.store_report(report).await.map_err(ask_error_to_status)?;
         let waiting = waiting.ok_or_else(|| {
             Status::resource_exhausted(
@@ -159,6 +161,7 @@ impl LicensingService {
         let work = reports.iter().map(|report| report.work.clone()).collect();
         let assigned =
             self.grantor.attribute_usage(client, work).await.map_err(ask_error_to_status)?;
+        let counts_sets = self.consensus.read(|replica| replica.ledger.level() >= SET_USAGE_LEVEL);
         let mut counted = MeteredUsage::default();
         let mut uncounted = Vec::new();
         for (ReportedItem { index: item, invalid_features, .. }, assigned) in
@@ -167,6 +170,9 @@ impl LicensingService {
             let unknown_features = match assigned {
                 Ok(assigned) => {
                     counted.add_usage(assigned.tenant, &assigned.counted);
+                    if counts_sets {
+                        counted.by_set.add_all(&assigned.by_set);
+                    }
                     let unknown_features = assigned.unknown_features.into_iter().map(String::from);
                     invalid_features.into_iter().chain(unknown_features).collect()
                 }

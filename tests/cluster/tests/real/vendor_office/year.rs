@@ -6,9 +6,10 @@
 //! | Bank | orders more, has an order undone, renews early, is copied, and is restored |
 //! | Clinic | sends a file every eight weeks, and doesn't renew |
 //! | Dialer | is cut off for eight weeks, and renews after the first reminder, without maintenance |
+//! | Shop | tries, buys, renews late, has a busy season with two weeks offline, and merges into Group |
 //! | Trial | stops reporting when its contract ends, and leaves |
 //!
-//! The vendor's database is restored, too, and loses an order, reports and a statement.
+//! The vendor's database is restored, too, and loses an order, reports and a statement. The CRM then repeats its orders.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,26 +19,33 @@ use leasehold_core::exchange::ReportVerdict;
 use leasehold_core::id::NodeId;
 use leasehold_core::ledger::cloud::DAY_MS;
 use leasehold_core::ledger::command::Command;
+use leasehold_core::usage::history::BurstSecond;
 use serde_json::Value;
 
 use crate::customer_year::date;
 use crate::license_node::{LedgerOnlyCluster, VendorFixture, entitled_units};
 
-/// They have the installations 2 to 5.
-const CUSTOMERS: [&str; 4] = ["Bank", "Clinic", "Dialer", "Trial"];
+/// They have the installations 2 to 6.
+const CUSTOMERS: [&str; 5] = ["Bank", "Clinic", "Dialer", "Trial", "Shop"];
+/// In each of these weeks, Shop is above its bought units for a minute, by as many units as the number of the week.
+const SEASON: std::ops::Range<u64> = 44..51;
 const LAST_WEEK: u64 = 56;
 
 const EXPECTED_NOTICES: &str = "\
 2027-01-04 Trial contract_ends
+2027-01-04 Shop contract_ends
 2027-01-25 Trial contract_ends
 2027-03-01 Clinic licenses_stop
 2027-03-15 Dialer silent
+2027-04-05 Shop contract_ends
 2027-04-12 Dialer silent
 2027-04-26 Clinic licenses_stop
 2027-05-03 Dialer licenses_stop
 2027-05-24 Bank flag_raised fork
 2027-05-24 Bank flag_raised clone
+2027-06-07 Shop contract_ends
 2027-06-21 Clinic licenses_stop
+2027-06-28 Shop contract_ends
 2027-08-16 Clinic licenses_stop
 2027-09-13 Bank flag_raised set back
 2027-09-20 Bank flag_raised recovered
@@ -100,8 +108,8 @@ impl Year {
         for (number, customer) in (2..).zip(CUSTOMERS) {
             year.run(&format!("customer keep {customer} --contact operations"));
             year.run(&format!("installation add --customer {customer}"));
-            let last_day = if customer == "Trial" { "2027-01-31" } else { "2027-12-31" };
-            year.order_term(number, "2027-01-01", last_day);
+            let last_day = if number >= 5 { "2027-01-31" } else { "2027-12-31" };
+            year.order_term(number, year.set_of(customer), "2027-01-01", last_day);
             let mut cluster = LedgerOnlyCluster::bootstrap(number);
             cluster.enroll_with(&year.vendor, year.run(&format!("code {number}")).trim());
             year.clusters.insert(customer, cluster);
@@ -114,10 +122,30 @@ impl Year {
         self.vendor.run_on(self.day, &line.split(' ').collect::<Vec<_>>())
     }
 
-    fn order_term(&self, installation: u8, starts: &str, ends: &str) {
+    fn set_of(&self, customer: &str) -> &'static str {
+        if customer == "Shop" && self.day < monday(2) { "trial" } else { "all" }
+    }
+
+    fn burst(&mut self, units: u64) {
+        let cluster = self.clusters.get_mut("Shop").unwrap();
+        let noon_ms = self.day.start_ms() + DAY_MS / 2;
+        cluster.ledger.apply(&Command::Heartbeat {
+            heartbeats: Vec::new(),
+            wall_ms: noon_ms.cast_signed(),
+            elapsed_ms: 0,
+        });
+        let pool = *cluster.ledger.pools().keys().next_back().unwrap();
+        let seconds = (0..60).map(|second| {
+            (self.day, BurstSecond { unix_s: noon_ms / 1_000 + second, units: vec![(pool, units)] })
+        });
+        cluster.apply(Command::CountBurstUse { seconds: seconds.collect() });
+    }
+
+    fn order_term(&self, installation: u8, set: &str, starts: &str, ends: &str) {
+        let (kind, units) = if set == "extra" { ("burst", 99) } else { ("production", 10) };
         let sets = format!(
-            "[[sets]]\nname = 'all'\nkind = 'production'\nstarts = {starts}\ncontract_end = {ends}\n\
-             maintenance_until = {ends}\nfeatures = [{{ feature = 'cpa', units = 10 }}]"
+            "[[sets]]\nname = '{set}'\nkind = '{kind}'\nstarts = {starts}\ncontract_end = {ends}\n\
+             maintenance_until = {ends}\nfeatures = [{{ feature = 'cpa', units = {units} }}]"
         );
         fs::write(self.vendor.home().join("sets"), sets).unwrap();
         self.run(&format!(
@@ -126,8 +154,14 @@ impl Year {
     }
 
     fn work(&mut self, customer: &'static str, count: u64) {
-        let cluster = self.clusters.get_mut(customer).unwrap();
-        cluster.add_recognitions_at(NodeId(1), self.day, count);
+        // Clinic runs a release that names no sets.
+        let set = (customer != "Clinic").then_some(self.set_of(customer));
+        self.clusters.get_mut(customer).unwrap().add_recognitions_in(
+            set,
+            NodeId(1),
+            self.day,
+            count,
+        );
         *self.performed.entry((customer, month_of(self.day))).or_default() += count.cast_signed();
     }
 
@@ -140,7 +174,7 @@ impl Year {
         let mut copy = LedgerOnlyCluster { seed: 99, ..self.clusters["Bank"].clone() };
         self.report("Bank");
         assert_eq!(exchange_on(self.day, &mut copy, &self.vendor), ReportVerdict::Fork);
-        copy.add_recognitions_at(NodeId(1), self.day, 1_000_000);
+        copy.add_recognitions_in(Some("all"), NodeId(1), self.day, 1_000_000);
         exchange_on(self.day, &mut copy, &self.vendor);
         self.rehearsal_series = copy.ledger.usage().totals.series.to_string();
     }
@@ -167,7 +201,17 @@ impl Year {
                 fs::write(self.vendor.home().join("lost"), &self.statements["2027-08"]).unwrap();
                 self.run("statement import lost");
             }
-            38 => self.order_term(2, "2028-01-01", "2028-12-31"),
+            1 => self.order_term(6, "all", "2027-01-11", "2027-07-04"),
+26 => drop(self.run("order place 6 --reference late --renew all --contract-end 2028-12-31 --maintenance-until 2028-12-31")),
+38 => {
+// The restore has kept the first order. The second one has come back without its reference.
+for (reference, refusal) in [("5", "placed once"), ("34", "reconcile")] {
+let repeated = ["order", "place", "2", "--reference", reference, "--units", "all:cpa=+1"];
+assert!(self.vendor.license_node.run(&repeated).unwrap_err().to_string().contains(refusal)); }
+self.order_term(2, "all", "2028-01-01", "2028-12-31"); }
+43 => self.order_term(6, "extra", "2027-11-01", "2028-12-31"),
+_ if SEASON.contains(&week) => self.burst(week),
+51 => { self.run("customer keep Group --contact operations"); self.run("installation change 6 --customer Group"); }
             41 => {
                 drop(self.run("order place 4 --reference R --renew all --contract-end 2028-12-31"))
             }
@@ -186,14 +230,20 @@ impl Year {
             }
         }
         self.run_incident(week);
-        let is_online = |name| name == "Bank" || (name != "Clinic" && !(10..18).contains(&week));
+        let is_online = |name| match name {
+            "Bank" => true,
+            "Clinic" => false,
+            "Shop" => !(47..=48).contains(&week),
+            _ => !(10..18).contains(&week),
+        };
         for customer in CUSTOMERS.into_iter().filter(|name| is_active(name) && is_online(*name)) {
             self.report(customer);
         }
         // A server's clock can't jump by weeks without that counting as downtime. So all reports
         // are passed as files, and this marks the last ones of Trial and Dialer as sent by HTTP.
         if [3, 9].contains(&week) {
-            self.vendor.execute_sql("UPDATE clusters SET last_via = 'http' WHERE installation > 3");
+            self.vendor
+                .execute_sql("UPDATE clusters SET last_via = 'http' WHERE installation IN (4, 5)");
         }
         let deliver = ["event", "deliver", "! $EVENT_NOTICE || cat >>tickets"];
         let (vendor, day) = (&self.vendor, self.day);
@@ -244,10 +294,10 @@ fn over_a_year_statements_add_up_to_the_work_and_each_notice_comes_once() {
         assert_eq!(year.run(&format!("statement show {month} --json")), *closed);
         let statement: Value = closed.parse().unwrap();
         let rows_of_month = statement["rows"].as_array().unwrap();
-        for customer in CUSTOMERS {
+        for (number, customer) in (2..).zip(CUSTOMERS) {
             let is_late = statement["unreported"].to_string().contains(customer);
             let is_own =
-                |row: &&Value| row["customer"] == customer && row["period"] == "this month";
+                |row: &&Value| row["installation"] == number && row["period"] == "this month";
             let billed = recognitions(rows_of_month.iter().filter(is_own));
             let rehearsed = if (customer, &**month) == ("Bank", "2027-05") { 1_000_000 } else { 0 };
             let performed =
@@ -256,10 +306,11 @@ fn over_a_year_statements_add_up_to_the_work_and_each_notice_comes_once() {
         }
         rows.extend(rows_of_month.iter().cloned());
     }
-    for customer in CUSTOMERS {
+    for (number, customer) in (2..).zip(CUSTOMERS) {
         let months = year.performed.iter().filter(|((name, _), _)| *name == customer);
         let performed: i64 = months.map(|(_, count)| count).sum();
-        let billed = recognitions(rows.iter().filter(|row| row["customer"] == customer));
+        let billed = recognitions(rows.iter().filter(|row| row["installation"] == number));
+        let customer = if customer == "Shop" { "Group" } else { customer };
         let [total, days] = [&["usage"][..], &["usage", "--by-day"]].map(|list| {
             let listed = year.vendor.json(&[list, &["--customer", customer]].concat());
             recognitions(listed.as_array().unwrap())
@@ -273,4 +324,31 @@ fn over_a_year_statements_add_up_to_the_work_and_each_notice_comes_once() {
     };
     assert!(earlier("Clinic") > 0 && earlier("Dialer") > 0);
     assert_eq!(earlier("Bank"), -1_000_000, "the rehearsal is credited");
+    check_rows_by_set(&year);
+}
+
+fn check_rows_by_set(year: &Year) {
+    let mut rows = Vec::new();
+    for closed in year.statements.values() {
+        let statement: Value = closed.parse().unwrap();
+        let [totals, by_set] =
+            ["rows", "sets"].map(|table| statement[table].as_array().cloned().unwrap_or_default());
+        assert_eq!(recognitions(&totals), recognitions(&by_set), "{closed}");
+        rows.extend(by_set);
+    }
+    assert!(rows.iter().all(|row| row["set"].is_null() == (row["customer"] == "Clinic")));
+    assert_eq!(recognitions(rows.iter().filter(|row| row["set"] == "trial")), 5_000 + 5_001);
+    let sum = |field: &str| rows.iter().map(|row| row[field].as_u64().unwrap()).sum::<u64>();
+    assert_eq!([sum("burst_peak_sum"), sum("burst_seconds") / 60], [SEASON.sum::<u64>(); 2]);
+    let burst_rows = |selection: &str| {
+        let csv = year.run(&format!("statement show {selection} --csv --by-set"));
+        Vec::from_iter(
+            csv.lines().filter_map(|line| Some(line.split_once(",burst,")?.1.to_owned())),
+        )
+    };
+    assert_eq!(burst_rows("2027-11 --customer Shop"), ["this month,0,0,0,,extra,8100,46,135"]);
+    assert_eq!(
+        burst_rows("2027-12 --customer Group"),
+        ["this month,0,0,0,,extra,8820,50,147", "earlier,0,0,0,,extra,2820,0,47"]
+    );
 }

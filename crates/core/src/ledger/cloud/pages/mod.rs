@@ -9,9 +9,11 @@
 //! |---|---|---|
 //! | totals and days | 100 rows | stays unacknowledged |
 //! | backup sets, holders, engine versions | 25 each | follows after the [`PageCursors`] |
+//! | usage by set | half of the rows left | follows after the [`PageCursors`] |
 //! | entitlement | 10,000 bytes | follows after the [`PageCursors`] |
 //! | nodes | 25 | is left out: each report has another random sample |
 
+mod sets;
 #[cfg(test)]
 mod tests;
 
@@ -47,6 +49,8 @@ pub(super) struct PageCursors {
     /// From format level 4 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     last_holder: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    last_set_row: Option<sets::SetCursor>,
 }
 
 impl PageSize {
@@ -62,7 +66,8 @@ impl PageSize {
         let part = refused.entitlement_part.as_ref().map(|part| &part.text);
         let bytes = part.or(refused.entitlement.as_ref()).map_or(0, String::len);
         let needed = (entries * ROWS_PER_LIST_ENTRY).max(bytes / ENTITLEMENT_BYTES_PER_ROW);
-        Self::new(needed.max(refused.row_count()).min(self.0) / 2)
+        let rows = refused.row_count() + refused.sets.len() * sets::ROWS_PER_SET_ROW;
+        Self::new(needed.max(rows).min(self.0) / 2)
     }
 
     fn list_entries(self) -> usize {
@@ -104,6 +109,7 @@ impl Ledger {
         let day_rows = days.map(|day| day.usage.len()).sum::<usize>().min(size.list_entries());
         self.add_totals(&mut report, reports.next_row.as_ref(), size.0 - day_rows);
         self.add_days(&mut report, size.0);
+        self.add_set_rows(&mut report, size, reports.cursors.last_set_row.as_ref());
         match self.next_entitlement_part(size) {
             Some(EntitlementPart { offset: 0, text, is_last: true }) => {
                 report.entitlement = Some(text);
@@ -118,6 +124,7 @@ impl Ledger {
         let mut report = self.report_without_usage(seed);
         self.add_totals(&mut report, None, REPORT_ROWS_MAX);
         self.add_days(&mut report, REPORT_ROWS_MAX);
+        self.add_set_rows(&mut report, PageSize(REPORT_ROWS_MAX), None);
         report
     }
 
@@ -181,6 +188,7 @@ impl Ledger {
     /// Moves on after the vendor has accepted `report`, whose totals are already acknowledged.
     pub(super) fn turn_page(&mut self, report: &Report, reply: &VendorReply, has_forgotten: bool) {
         self.acknowledge_day_rows(report, reply);
+        let has_set_rows_left = self.acknowledge_set_rows(report, reply);
         let size = self.page_size();
         // What a report lacks although it had room has arrived later, and waits for the next round.
         let is_full = report.row_count() >= size.0;
@@ -203,7 +211,7 @@ impl Ledger {
         }
         cursors.entitlement = unfinished_part
             .map(|part| (report.serial, part.offset.saturating_add(part.text.len())));
-        let has_more = next_row.is_some() || has_rows_left || has_entries_left;
+        let has_more = next_row.is_some() || has_rows_left || has_entries_left || has_set_rows_left;
         // A vendor that reports a loss in every reply must not cause an endless round.
         let has_forgotten_again = has_forgotten && reports.shows_entitlement;
         reports.has_backlog = unfinished_part.is_some() || (has_more && !has_forgotten_again);
@@ -214,6 +222,7 @@ impl Ledger {
             cursors.last_backup_set = None;
             cursors.last_engine_version = None;
             cursors.last_holder = None;
+            cursors.last_set_row = None;
         }
     }
 

@@ -6,6 +6,7 @@ use leasehold_types::exchange::ReportVerdict;
 
 use super::*;
 use crate::entitlement::{LicenseSet, SetKind, UNLIMITED_AUTONOMY_S};
+use crate::exchange::NamedPool;
 use crate::id::NodeId;
 use crate::ledger::cloud::command::CloudCommand;
 use crate::ledger::cloud::tests::{StubVendor, enroll_command, install_keys};
@@ -13,6 +14,7 @@ use crate::ledger::command::{Command, CommandOutcome};
 use crate::ledger::tests::fixture::*;
 use crate::ledger::{AutonomyReport, HolderStep, Level, LocalActivation};
 use crate::limits::ENGINE_VERSIONS_MAX;
+use crate::usage::SetUsage;
 use crate::usage::{CounterValues, Segment, Series, UsageCounter, UsageCounts};
 
 /// Only the smallest sealed message is below this limit.
@@ -42,6 +44,25 @@ fn days_of_earlier_series_wait_for_a_license_node_that_stores_them() {
 }
 
 #[test]
+fn usage_by_set_passes_a_proxy_waits_for_a_vendor_that_stores_it_and_is_repeated_after_a_loss() {
+    let mut ledger = cluster(1, 0);
+    ledger.level = Level(4);
+    use_features(&mut ledger, 60, "2026-12-01");
+    let mut sent_to = |vendor: StubVendor| -> u64 {
+        run_round(&mut ledger, &vendor, PROXY_LIMIT_BYTES)
+            .iter()
+            .flat_map(|report| &report.sets)
+            .map(|row| row.counts.recognitions)
+            .sum()
+    };
+    sent_to(StubVendor { knows_sets: false, ..StubVendor::new() });
+    assert_eq!(
+        [StubVendor::new(), forgetful_vendor(), StubVendor::new(), StubVendor::new()].map(sent_to),
+        [60, 0, 60, 0]
+    );
+}
+
+#[test]
 fn an_unnumbered_report_has_the_days_of_earlier_series() {
     let mut ledger = cluster(1, 0);
     run_round(&mut ledger, &StubVendor::new(), NO_LIMIT);
@@ -65,15 +86,18 @@ fn a_day_that_fits_into_no_report_arrives_in_spite_of_late_usage_and_a_fork() {
 
 #[test]
 fn a_round_ends_although_all_totals_keep_rising() {
-    let mut ledger = cluster(1, 0);
-    use_features(&mut ledger, 60, "2026-12-01");
-    let has_ended = (0..60).any(|_| {
-        use_features(&mut ledger, 60, "2026-12-02");
-        exchange(&mut ledger, &StubVendor::new(), PROXY_LIMIT_BYTES);
-        !ledger.has_report_backlog()
-    });
-    assert!(has_ended);
-    assert!(ledger.usage().totals.days.iter().next().unwrap().1.is_acknowledged);
+    for level in [3, 4] {
+        let mut ledger = cluster(1, 0);
+        ledger.level = Level(level);
+        use_features(&mut ledger, 60, "2026-12-01");
+        let has_ended = (0..60).any(|_| {
+            use_features(&mut ledger, 60, "2026-12-02");
+            exchange(&mut ledger, &StubVendor::new(), PROXY_LIMIT_BYTES);
+            !ledger.has_report_backlog()
+        });
+        assert!(has_ended);
+        assert!(ledger.usage().totals.days.iter().next().unwrap().1.is_acknowledged);
+    }
 }
 
 #[test]
@@ -222,7 +246,15 @@ fn use_features(ledger: &mut Ledger, count: usize, day: &str) {
     }
     let series = ledger.usage().totals.series;
     let number = ledger.usage().last_segment_number(NodeId(1)) + 1;
-    let segment = Segment { series, number, counted, day: Some(date(day)), ..Segment::default() };
+    let mut by_set = SetUsage::default();
+    for (feature, kind, counts) in counted.rows().filter(|_| ledger.level >= Level(4)) {
+        by_set.add_work(
+            NamedPool { set: "all".parse().unwrap(), kind, feature: feature.clone() },
+            counts,
+        );
+    }
+    let segment =
+        Segment { series, number, counted, by_set, day: Some(date(day)), ..Segment::default() };
     apply_ok(ledger, &Command::AggregateUsage { node: NodeId(1), segment });
 }
 

@@ -101,7 +101,8 @@ impl HistoryRecorder {
             | Activity::CheckedIn { .. }
             | Activity::Waiting { .. }
             | Activity::Failed { .. } => self.find_stale_copies(at_ms, node, activity, roster),
-            Activity::Uncertain(_)
+            Activity::RanElsewhere(_)
+            | Activity::Uncertain(_)
             | Activity::DeniedAgain { .. }
             | Activity::Replacement { .. } => {}
         }
@@ -162,7 +163,8 @@ impl HistoryRecorder {
                     self.on_ungranted(at_ms, node, call.key, roster);
                 }
             }
-            Activity::InUse { .. }
+            Activity::RanElsewhere(_)
+            | Activity::InUse { .. }
             | Activity::Standing(_)
             | Activity::CallsDropped
             | Activity::Stopped { .. }
@@ -290,7 +292,9 @@ impl HistoryRecorder {
             Activity::Uncertain(failure) if is_new => {
                 health.mark_uncertain(failure, health.as_of_s)
             }
-            Activity::Failed { .. }
+            Activity::RanElsewhere(call) if is_new => self.state.burst.add_moved_call(at_ms, &call),
+            Activity::RanElsewhere(_)
+            | Activity::Failed { .. }
             | Activity::DeniedAgain { .. }
             | Activity::Uncertain(_)
             | Activity::TakenOver { .. }
