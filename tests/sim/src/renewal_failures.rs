@@ -62,6 +62,7 @@ const NOT_ATTEMPTED: &str = "nothing was tried";
 const UNANSWERED: &str = "there was no time left for an answer";
 const MOVING: &str = "the checkout was moving between nodes";
 const FORWARDED_ELSEWHERE: &str = "its old receipts led from that node to another";
+const SENT_HOME: &str = "a backup site on standby sent the call home while it had time";
 const SECOND_COPY: &str = "a delayed renewal had brought its former units to that node";
 const NETWORK_TOO_SLOW: &str = "the network was too slow for a checkout move";
 const WITHHELD_FOR_AUTONOMY: &str =
@@ -145,10 +146,19 @@ impl SimWorld {
         let must_wait = has_time && self.needs_to_borrow(machine, receipt);
         let had_lease = self.connected_at.get(&receipt.epoch) >= Some(&asked_at)
             || self.raft.ledger.connected_leases().any(|(_, lease)| lease.epoch == receipt.epoch);
+        if 2 * age_ms < self.plan.timings.checkout_ttl_ms
+            && self.is_on_standby_for(machine, receipt)
+        {
+            return Some(SENT_HOME);
+        }
         let here = self.machines[machine].node;
         let has_second_copy = self.has_second_copy(here, receipt);
         match self.dry_run_reclaim(here, receipt)? {
             ActionOutcome::Done if self.lease_ended_at + PROPAGATION_DELAY > from => {
+                Some("the lease of its node had just ended")
+            }
+            // Some lines run here, and the others were still withheld when this node asked for them.
+            ActionOutcome::LiveAt { node } if node == here && self.lease_ended_at > from => {
                 Some("the lease of its node had just ended")
             }
             ActionOutcome::Done if self.is_too_slow(2, 0) => Some(NETWORK_TOO_SLOW),

@@ -156,6 +156,24 @@ impl SimWorld {
             || self.two_sites.waited_at.get(&holder) >= Some(&asked_at)
     }
 
+    /// Whether the call has only unlimited units, and this machine's site may draw none of their features.
+    pub(crate) fn is_on_standby_for(&self, machine: MachineIndex, receipt: &Receipt) -> bool {
+        let ledger = &self.raft.ledger;
+        let site = &self.machines[machine].site;
+        let specs = || ledger.pools().values().map(|pool| &pool.spec);
+        receipt.lines.iter().all(|line| {
+            ledger.pools().get(&line.pool.whole()).is_some_and(|pool| {
+                ledger
+                    .sets()
+                    .get(&pool.spec.set)
+                    .is_some_and(|set| set.is_unlimited() && set.is_home_up)
+                    && specs()
+                        .filter(|spec| spec.feature == pool.spec.feature)
+                        .all(|spec| ledger.sets().check_draw(spec, site).is_err())
+            })
+        })
+    }
+
     fn has_left(&self, allocation: AllocationId, checkout: CheckoutId) -> bool {
         self.raft.ledger.forwarding_records().any(|(key, _)| *key == (allocation, checkout))
     }

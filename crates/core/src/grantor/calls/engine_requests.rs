@@ -18,22 +18,20 @@ use std::hash::BuildHasher;
 
 use foldhash::fast::FixedState;
 
+use super::validation::validate_item;
 use crate::activity::Activity;
 use crate::entitlement::Date;
 use crate::grantor::calls::checkout_table::{CheckoutOrigin, CheckoutState};
 use crate::grantor::lease::granting_right::GrantingRight;
 use crate::grantor::message::{
     CheckoutItem, CheckoutLifetime, Denial, DenialKind, EngineUsage, FeatureUnits, GrantorEffect,
-    GrantorResponse, InvalidRequestField, ResponseTicket,
+    GrantorResponse, ResponseTicket,
 };
 use crate::grantor::queue::wait_queue::{Waiter, WaiterKind, total_units};
 use crate::grantor::tenants::reserved_parts::{PoolReach, PoolScope};
 use crate::grantor::{Bearer, EngineSlot, Grantor};
 use crate::id::{ClientId, RequestId, TenantId};
-use crate::limits::{
-    CHECKOUTS_MAX, FEATURES_PER_CHECKOUT_MAX, UNITS_PER_LINE_MAX, WAIT_MS_MAX,
-    WAITING_RETRIES_PER_REQUEST_MAX,
-};
+use crate::limits::{CHECKOUTS_MAX, WAIT_MS_MAX, WAITING_RETRIES_PER_REQUEST_MAX};
 use crate::receipt::{Receipt, ReceiptError};
 use crate::tenants::CallTag;
 use crate::time::{Moment, Now};
@@ -41,6 +39,8 @@ use crate::time::{Moment, Now};
 /// The longest time that a request with `wait_ms` = 0 stays queued while the node asks the leader
 /// for units. Phone callers notice a pause of more than half a second.
 const NO_WAIT_TIMEOUT_MS: u64 = 450;
+/// While another site has backup units, a request waits only for idle units that are on their way here.
+const REFERRED_TIMEOUT_MS: u64 = 2_000;
 
 /// A receipt that an engine presents, and what the engine reports with it.
 #[derive(Clone, Copy)]
@@ -106,6 +106,10 @@ impl Grantor {
         // `Denied` was handled above, so any right but `Leased` means that the node is isolated
         // from the leader.
         let is_isolated = right != GrantingRight::Leased;
+        if is_isolated && self.permit_queue.len() > 0 {
+            // After a pause of the process, requests that wait in vain would keep their permits from this one.
+            self.serve_queue(now);
+        }
         let origin = self.origin_of(item, tenant, content_hash);
         let scope = self.pool_scope(&item.lines, item.engine_build, tenant, PoolReach::OwnFirst);
         let has_permits = self.has_free_permits(right, tenant, &item.lines);
@@ -255,10 +259,11 @@ impl Grantor {
         ticket: ResponseTicket,
     ) -> Waiter {
         // Even a no-wait request waits briefly, so that the leader can supply free units.
-        // No request waits here for long while another site has backup units for it.
+
         let is_referred =
             item.lines.iter().any(|line| self.catalog.directory.is_referred(&line.feature));
-        let wanted_ms = if is_referred { 0 } else { item.wait_ms };
+        let wanted_ms =
+            if is_referred { item.wait_ms.min(REFERRED_TIMEOUT_MS) } else { item.wait_ms };
         let wait_ms = wanted_ms.clamp(NO_WAIT_TIMEOUT_MS, WAIT_MS_MAX).min(self.max_wait_ms());
         Waiter {
             kind: WaiterKind::NewCheckout(origin),
@@ -267,7 +272,7 @@ impl Grantor {
             tickets: vec![ticket],
             waiting_since: now.steady,
             deadline: now.steady + wait_ms,
-            is_no_wait: item.wait_ms == 0,
+            is_no_wait: item.wait_ms == 0 || is_referred,
             // The leader has not been told of this request yet.
             reported_in: None,
         }
@@ -567,30 +572,4 @@ impl Grantor {
         self.start_move(now, receipt, renewal, ticket)?;
         Ok(None)
     }
-}
-
-/// Checks the limits of all fields. The denial names the first field that is outside its limits.
-fn validate_item(item: &CheckoutItem) -> Result<(), Denial> {
-    if item.request == RequestId::default() {
-        return Err(InvalidRequestField::new("request_id", "16 random bytes").into());
-    }
-    if !(1..=FEATURES_PER_CHECKOUT_MAX).contains(&item.lines.len()) {
-        return Err(InvalidRequestField::new("lines", "1 to 6 features").into());
-    }
-    if item.wait_ms > WAIT_MS_MAX {
-        return Err(InvalidRequestField::new("wait_ms", "0 to 60000").into());
-    }
-    for (index, line) in item.lines.iter().enumerate() {
-        let deny_line = |invalid_field: InvalidRequestField| {
-            let feature = Some(line.feature.clone());
-            Denial { feature, ..invalid_field.in_line(index).into() }
-        };
-        if !(1..=UNITS_PER_LINE_MAX).contains(&line.units) {
-            return Err(deny_line(InvalidRequestField::new("units", "1 to 1000000")));
-        }
-        if item.lines[..index].iter().any(|earlier| earlier.feature == line.feature) {
-            return Err(deny_line(InvalidRequestField::new("feature", "another one in each line")));
-        }
-    }
-    Ok(())
 }

@@ -15,3 +15,4 @@ mod paged_slab;
 mod pool_switch;
 mod sharded_index;
 mod substitution;
+mod validation;

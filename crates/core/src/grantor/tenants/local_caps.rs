@@ -4,7 +4,7 @@
 //! * a *soft* cap, while the leader or a holder of its permits is silent
 //! * a soft cap, while a resident backup set is in use, and for a checkout's lifetime afterwards. Calls change
 //!   between the sites by substitutes, so each holds two permits until its old checkout expires.
-//! * any cap, for the units of a resident backup set, while the leader is silent
+//! * any cap, for the units of a resident backup set, once the leader has been silent for 2 s
 
 use super::reserved_parts::{PoolReach, PoolScope};
 use crate::grantor::Grantor;
@@ -14,6 +14,9 @@ use crate::id::{PoolId, TenantId};
 use crate::receipt::ReceiptLines;
 use crate::tenants::PolicyRule;
 use crate::time::{Moment, Now};
+
+/// With short heartbeats, a slow network looks like a silent leader. That is no reason to exceed a strict cap.
+const MIN_SILENCE_MS: u64 = 2_000;
 
 impl Grantor {
     /// Runs with each tick.
@@ -51,7 +54,12 @@ impl Grantor {
         item: &CheckoutItem,
         tenant: TenantId,
     ) -> Result<Option<ReceiptLines>, Denial> {
-        if !self.lease.is_leader_silent || !self.balances.has_unlimited() {
+        let was_just_confirmed = self
+            .lease
+            .local
+            .confirmed_at()
+            .is_some_and(|at| now.steady.since(at) <= MIN_SILENCE_MS);
+        if !self.lease.is_leader_silent || was_just_confirmed || !self.balances.has_unlimited() {
             return Ok(None);
         }
         for (pool, units) in self.permit_needs(tenant, &item.lines) {
