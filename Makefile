@@ -15,7 +15,7 @@ ARGS ?=
 # The seeds of the simulator in `make test`.
 TEST_SEEDS ?= 2000
 # The threads of nextest in `make test`. A cluster takes one, and a test that computes takes four.
-TEST_THREADS ?= $$(scripts/test-threads)
+TEST_THREADS ?= $$(scripts/make/test-threads)
 # How many minutes `make chaos` runs, and the seed of its faults.
 MINUTES ?= 30
 SEED ?= 1
@@ -29,23 +29,23 @@ REVISION ?= 1
 ADDED_MACHINE := $(if $(filter command line,$(origin MACHINE)),$(MACHINE))
 
 # `scenes` is a part of `chaos`, and `traces` has no verdict.
-RELEASE_CHECKS = lint test demo dist $(filter-out scenes traces,$(call names,scripts/slow.mk scripts/sim.mk)) chaos bench
+RELEASE_CHECKS = lint test demo dist $(filter-out scenes traces,$(call names,scripts/make/slow.mk scripts/make/sim.mk)) chaos bench
 
-STAGE := @scripts/stage
+STAGE := @scripts/make/stage
 # For what users run: see .cargo/config.toml.
 RELEASE_CARGO := env AWS_LC_SYS_NO_JITTER_ENTROPY=0 cargo
 
 help: ## List the targets
 	@sed -nE 's/^([a-z-]+):.*## (.*)/  make \1\t\2/p' Makefile | expand -t 17
-	@echo; echo "make slow T=NAME"; $(call list,scripts/slow.mk)
-	@echo; echo "make sim T=NAME"; $(call list,scripts/sim.mk)
+	@echo; echo "make slow T=NAME"; $(call list,scripts/make/slow.mk)
+	@echo; echo "make sim T=NAME"; $(call list,scripts/make/sim.mk)
 
 demo: ## See it work: three sites, 300 engines, two kills (ARGS=--keep leaves it running)
 	@scripts/demo $(ARGS)
 
 screenshot: test-packages programs ## Take the README's picture of a failover in the demo, into docs/images
 	$(STAGE) "font" scripts/setup screenshot
-	$(STAGE) "screenshot" tests/dashboard/run --picture
+	$(STAGE) "screenshot" tests/system/dashboard/run --picture
 
 build: tools ## Build the programs as users run them, into target/release
 	$(STAGE) "build" $(RELEASE_CARGO) build --locked --release --package leasehold --package leasehold-license-node --bins
@@ -64,24 +64,24 @@ ivr: programs ## Hear it work: a phone menu with real speech engines, while a no
 	@examples/ivr/run
 
 sbom: tools ## List what each program of a release is made of, as CycloneDX, in target/release
-	$(STAGE) "parts of the programs" scripts/sbom
+	$(STAGE) "parts of the programs" scripts/release/sbom
 
 check: tools ## After a change: formatting, clippy, in-process tests of the changed crates, 200 seeds (BASE=COMMIT)
 	$(STAGE) "tools" scripts/setup check
 	@scripts/check $(BASE)
 
 test: test-tools ## Show that each part works (ARGS=partitions runs those with this in their name)
-	$(STAGE) "manual" scripts/check-manual
-	$(STAGE) "serialized names" scripts/check-serialized-names
-	$(STAGE) "the runner of release-check" tests/release-check
+	$(STAGE) "manual" scripts/lint/check-manual
+	$(STAGE) "serialized names" scripts/lint/check-serialized-names
+	$(STAGE) "the runner of release-check" tests/system/release-check
 	$(STAGE) "examples in the documentation" cargo test --locked --doc --quiet --package leasehold-client
 	$(STAGE) "tests" env LEASEHOLD_SIM_SEEDS=$(TEST_SEEDS) NEXTEST_TEST_THREADS=$(TEST_THREADS) \
-		scripts/test-tools scripts/nextest --workspace $(ARGS)
-	$(STAGE) "the License Node's tests on PostgreSQL" scripts/with-postgres \
-		scripts/nextest --workspace --profile postgres --run-ignored all --no-tests pass $(ARGS)
+		scripts/tools/test-tools scripts/tools/nextest --workspace $(ARGS)
+	$(STAGE) "the License Node's tests on PostgreSQL" scripts/tools/with-postgres \
+		scripts/tools/nextest --workspace --profile postgres --run-ignored all --no-tests pass $(ARGS)
 
 lint: quick-lint ## Formatting, clippy, crate arrows, shape, docs, dependencies: all without a warning
-	$(STAGE) "dependencies" scripts/check-dependencies
+	$(STAGE) "dependencies" scripts/lint/check-dependencies
 	$(STAGE) "deploy" deploy/check
 	$(STAGE) "clippy" cargo clippy --locked --workspace --lib --bins --tests --examples -- --deny warnings
 	$(STAGE) "documentation" env RUSTDOCFLAGS="--deny warnings" \
@@ -92,13 +92,13 @@ ci: ## What CI runs: the lints that compile no Rust, the tests, and the other li
 
 release-check: ## Before a release: every test, simulation and benchmark, as root, for many hours; it can be continued (T=NAMES)
 	$(if $(filter-out $(RELEASE_CHECKS),$(T)),$(error T=$(T) is unknown. Expected some of: $(RELEASE_CHECKS)))
-	@scripts/release-check target/release-check $(or $(T),$(RELEASE_CHECKS))
+	@scripts/release/release-check target/release-check $(or $(T),$(RELEASE_CHECKS))
 
 slow: ## Run one suite of long tests (T=NAME), or all suites: as root, for hours; some rewrite docs/testing/results
-	@$(call run,scripts/slow.mk,$(or $(T),$(call names,scripts/slow.mk)))
+	@$(call run,scripts/make/slow.mk,$(or $(T),$(call names,scripts/make/slow.mk)))
 
 sim: ## Run a long simulation on all cores: that of a cluster, or T=NAME
-	@$(call run,scripts/sim.mk,$(or $(T),cluster))
+	@$(call run,scripts/make/sim.mk,$(or $(T),cluster))
 
 chaos: test-programs scenes ## Faults on real processes under load, as root on disks and around the nodes too (MINUTES=30 SEED=1)
 	$(STAGE) "a failover during each breakdown" $(SLOW_TESTS) --test real surroundings:: --success-output immediate
@@ -107,25 +107,25 @@ chaos: test-programs scenes ## Faults on real processes under load, as root on d
 
 bench: build packages ## Measure the release build and the SDK, also beside Redis and PostgreSQL; note the results
 	$(STAGE) "tools" scripts/setup bench
-	$(STAGE) "measurements" scripts/bench
+	$(STAGE) "measurements" scripts/measure/bench
 
 record: test-packages programs ## Record a commit as a release whose data and programs every later version must serve (COMMIT=HEAD)
 	$(STAGE) "tools" scripts/setup lint
-	$(STAGE) "release" scripts/record-release $(COMMIT)
+	$(STAGE) "release" scripts/release/record-release $(COMMIT)
 
 # Steps of other targets. Builds select the whole workspace, so that crates always have the same features.
 
 quick-lint:
 	$(STAGE) "tools" scripts/setup lint
 	$(STAGE) "formatting" cargo fmt --all --check
-	$(STAGE) "crate arrows" scripts/check-layering
-	$(STAGE) "files and functions" scripts/check-shape
-	$(STAGE) "links in Markdown" scripts/check-links
-	$(STAGE) "shell scripts" scripts/check-shell
-	$(STAGE) "workflows" scripts/check-workflows
-	$(STAGE) "C" cc -fsyntax-only -Wall -Wextra -Werror $$(git ls-files "tests/cluster/*.c")
-	$(STAGE) "gRPC API" scripts/check-api
-	$(STAGE) "examples, and the script and tests of the dashboard" scripts/check-examples
+	$(STAGE) "crate arrows" scripts/lint/check-layering
+	$(STAGE) "files and functions" scripts/lint/check-shape
+	$(STAGE) "links in Markdown" scripts/lint/check-links
+	$(STAGE) "shell scripts" scripts/lint/check-shell
+	$(STAGE) "workflows" scripts/lint/check-workflows
+	$(STAGE) "C" cc -fsyntax-only -Wall -Wextra -Werror $$(git ls-files "tests/system/cluster/*.c")
+	$(STAGE) "gRPC API" scripts/lint/check-api
+	$(STAGE) "examples, and the script and tests of the dashboard" scripts/lint/check-examples
 	$(STAGE) "SDKs" sdk/check
 
 # For the nightly workflow.
@@ -134,7 +134,7 @@ release-check-matrix:
 
 tools:
 	$(STAGE) "tools" scripts/setup build
-	@scripts/rocksdb-archive >/dev/null
+	@scripts/build/rocksdb-archive >/dev/null
 
 programs: tools
 	$(STAGE) "programs" cargo build --locked --workspace
@@ -146,7 +146,7 @@ test-packages:
 	$(STAGE) "tools of tests" scripts/setup test
 
 test-tools: test-packages test-programs
-	$(STAGE) "SDKs, engines in other languages, Prometheus" scripts/test-tools --prepare
+	$(STAGE) "SDKs, engines in other languages, Prometheus" scripts/tools/test-tools --prepare
 
 # The values of T are the targets with `##` in a file.
 names = $(shell sed -nE 's/^([a-z0-9-]+):.*\#\# .*/\1/p' $(1))
@@ -155,5 +155,5 @@ run = $(if $(filter-out $(call names,$(1)),$(2)),\
 	{ echo "make $@: T=$(T) is unknown. Expected one of:"; $(call list,$(1)); exit 2; } >&2,\
 	$(MAKE) --no-print-directory --keep-going $(2))
 
-include scripts/slow.mk scripts/sim.mk
-.PHONY: $(call names,scripts/slow.mk scripts/sim.mk)
+include scripts/make/slow.mk scripts/make/sim.mk
+.PHONY: $(call names,scripts/make/slow.mk scripts/make/sim.mk)

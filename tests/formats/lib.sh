@@ -1,8 +1,8 @@
 # To be sourced by `write` and `read`: a folder with three machines, their operator and their vendor.
 # shellcheck shell=bash
 repository=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
-# shellcheck source=tests/wait.sh
-. "$repository/tests/wait.sh"
+# shellcheck source=tests/support/wait.sh
+. "$repository/tests/support/wait.sh"
 
 # Stored data has these addresses, so they are the same in each run, and runs take turns.
 NETWORK=127.9.1

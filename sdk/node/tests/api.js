@@ -1,4 +1,4 @@
-// Tests what only the SDK for Node.js has, against a development node. `tests/conformance/run node`
+// Tests what only the SDK for Node.js has, against a development node. `tests/system/conformance/run node`
 // starts this file, with the package in NODE_PATH and the program `leasehold` in PATH.
 'use strict';
 

@@ -1,0 +1,178 @@
+//! A scatter-gather query for operators: the last denied callers, and calls that lost their license.
+//!
+//! Each node lists what it has seen itself, and the verdicts that it has got from the leader. The
+//! node that the operator asked joins the lists by call, so a caller that several nodes denied has
+//! one row.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use leasehold_messages::FeatureUnits;
+use leasehold_messages::activity::{CallFailure, CallOutcome, CallRecord};
+use leasehold_types::limits::WAIT_MS_MAX;
+use leasehold_wire::v1::{self, DeniedCaller};
+
+use super::{NodeResponses, effective_limit, silent_node_ids, tenant_name};
+use crate::actors::node_context::NodeContext;
+use crate::services::licensing::{wire_reason, wire_rule};
+
+/// A caller waits for a minute at most. If no verdict has come in twice that time, none will come
+/// until there is a leader.
+const MAX_UNDECIDED_MS: u64 = 2 * WAIT_MS_MAX;
+
+/// The last calls that this node knows of. An older node can't join the lists, and gets only the
+/// callers that this node saw first. `None`: the grantor is too busy.
+pub(crate) async fn local_response(
+    context: &NodeContext,
+    request: &v1::ListDenialsRequest,
+    is_joined: bool,
+) -> Option<v1::ListDenialsResponse> {
+    let has_feature = |line: &FeatureUnits| line.feature.as_str() == request.feature;
+    let undecided_from_ms = context.clock.wall_ms().saturating_sub_unsigned(MAX_UNDECIDED_MS);
+    let mut response = v1::ListDenialsResponse::default();
+    let calls = context.grantor.recent_calls().await.ok()?;
+    let tenants: Vec<String> = context.consensus.read(|replica| {
+        calls.iter().map(|call| tenant_name(&replica.ledger, call.tenant).to_owned()).collect()
+    });
+    for (call, tenant) in calls.into_iter().zip(tenants) {
+        let is_requested = (request.feature.is_empty() || call.lines.iter().any(has_feature))
+            && (request.tenant.is_empty() || request.tenant == tenant);
+        if is_requested && (is_joined || call.node == context.node) {
+            let rows = match call.failure {
+                CallFailure::Denied => &mut response.denials,
+                CallFailure::LostLicense => &mut response.lost_calls,
+            };
+            rows.push(wire_call(&call, tenant, undecided_from_ms));
+        }
+    }
+    keep_newest(&mut response.denials, request);
+    keep_newest(&mut response.lost_calls, request);
+    Some(response)
+}
+
+/// Merges the responses of all nodes, and keeps the newest calls up to the request's limit.
+pub fn merge_responses(
+    responses: NodeResponses<v1::ListDenialsResponse>,
+    request: &v1::ListDenialsRequest,
+) -> v1::ListDenialsResponse {
+    let silent_nodes = silent_node_ids(&responses);
+    let (denials, lost_calls): (Vec<_>, Vec<_>) = responses
+        .into_values()
+        .flatten()
+        .map(|response| (response.denials, response.lost_calls))
+        .unzip();
+    let [denials, lost_calls] = [denials, lost_calls].map(|lists| {
+        let mut rows = join_by_call(lists.into_iter().flatten());
+        keep_newest(&mut rows, request);
+        rows
+    });
+    v1::ListDenialsResponse {
+        denials,
+        silent_nodes,
+        lost_calls,
+        knows_tenants: true,
+        ..Default::default()
+    }
+}
+
+/// Keeps one row for each call: that with the firmest verdict.
+fn join_by_call(rows: impl Iterator<Item = v1::DeniedCheckout>) -> Vec<v1::DeniedCheckout> {
+    let firmness = |row: &v1::DeniedCheckout| match row.caller() {
+        DeniedCaller::Unspecified | DeniedCaller::Undecided => 0,
+        DeniedCaller::Unknown | DeniedCaller::AskedElsewhere => 1,
+        DeniedCaller::GotItLater => 2,
+        DeniedCaller::WentWithout | DeniedCaller::LostLicense => 3,
+    };
+    let mut of_older_nodes = Vec::new();
+    let mut by_call = BTreeMap::new();
+    for row in rows {
+        let Some(key) = row.call_key else {
+            of_older_nodes.push(row);
+            continue;
+        };
+        match by_call.entry(key) {
+            Entry::Vacant(entry) => drop(entry.insert(row)),
+            Entry::Occupied(mut entry) => {
+                let known: &mut v1::DeniedCheckout = entry.get_mut();
+                if firmness(&row) > firmness(known) {
+                    *known = row;
+                } else if firmness(known) == 0 {
+                    known.times = known.times.saturating_add(row.times);
+                }
+            }
+        }
+    }
+    by_call.into_values().chain(of_older_nodes).collect()
+}
+
+fn keep_newest(rows: &mut Vec<v1::DeniedCheckout>, request: &v1::ListDenialsRequest) {
+    rows.sort_by_key(|row| row.unix_ms);
+    rows.drain(..rows.len().saturating_sub(effective_limit(request.limit)));
+}
+
+fn wire_call(call: &CallRecord, tenant: String, undecided_from_ms: i64) -> v1::DeniedCheckout {
+    let wire_line = |line: &FeatureUnits| v1::WantedUnits {
+        feature: line.feature.to_string(),
+        units: line.units,
+    };
+    let (caller, got_it_after_ms) = match call.outcome {
+        CallOutcome::Undecided if call.unix_ms >= undecided_from_ms => (DeniedCaller::Undecided, 0),
+        CallOutcome::Undecided | CallOutcome::Unknown => (DeniedCaller::Unknown, 0),
+        CallOutcome::WentWithout => (DeniedCaller::WentWithout, 0),
+        CallOutcome::GrantedAfterMs(ms) => (DeniedCaller::GotItLater, ms),
+        CallOutcome::LostLicense => (DeniedCaller::LostLicense, 0),
+    };
+    v1::DeniedCheckout {
+        unix_ms: call.unix_ms,
+        site: call.site.to_string(),
+        node_id: call.node.0,
+        client: call.client.to_string(),
+        wanted: call.lines.iter().map(wire_line).collect(),
+        reason: call.reason.map_or(v1::Reason::Unspecified, wire_reason).into(),
+        feature: call.feature.as_ref().map(ToString::to_string).unwrap_or_default(),
+        units_in_use: call.units_in_use,
+        units_frozen: call.units_frozen,
+        units_entitled: call.units_entitled,
+        times: call.denial_count,
+        caller: caller.into(),
+        got_it_after_ms,
+        call_key: Some(call.key.0),
+        tenant,
+        rule: wire_rule(call.rule).into(),
+        address: call.address.map(|address| address.to_string()).unwrap_or_default(),
+        rejection: String::new(),
+        is_below_limit: call.is_below_limit,
+        is_abandoned: call.is_abandoned,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_caller_that_several_nodes_denied_has_one_row() {
+        let row = |key, caller: DeniedCaller| v1::DeniedCheckout {
+            call_key: key,
+            caller: caller.into(),
+            times: 1,
+            ..Default::default()
+        };
+        let rows = [
+            row(Some(1), DeniedCaller::Undecided),
+            row(Some(1), DeniedCaller::Undecided),
+            row(Some(2), DeniedCaller::Undecided),
+            row(Some(2), DeniedCaller::GotItLater),
+            row(Some(2), DeniedCaller::GotItLater),
+            row(None, DeniedCaller::WentWithout),
+        ];
+        let joined: Vec<_> =
+            join_by_call(rows.into_iter()).iter().map(|row| (row.caller(), row.times)).collect();
+        let expected = [
+            (DeniedCaller::Undecided, 2),
+            (DeniedCaller::GotItLater, 1),
+            (DeniedCaller::WentWithout, 1),
+        ];
+        assert_eq!(joined, expected);
+    }
+}

@@ -1,0 +1,51 @@
+//! Restores a backup into the data directory that a node's configuration names.
+
+use leasehold_clock::Clock;
+use leasehold_consensus::{Backup, ConsensusStartError, RaftStores};
+use leasehold_ledger::command::OperatorOrder;
+use leasehold_ledger::id::ShortText;
+use leasehold_node::certificates::Certificates;
+use leasehold_node::config::NodeConfig;
+use leasehold_node::peers::Dialer;
+use leasehold_node::recovery::{RecoveryError, RestoreOptions, require_cluster_gone, restore};
+
+use super::state::{local_peer, open_directory};
+use super::{StartError, StartOptions};
+
+/// Checks that no node of the backup's cluster answers the node of `config`. This writes nothing.
+///
+/// # Errors
+/// One does, or the node's certificate can't be used to ask.
+pub async fn check_restore(backup: &Backup, config: &NodeConfig) -> Result<(), StartError> {
+    let dialer = Dialer::Network(Certificates::read_only(config).peer_connector(config)?);
+    let listed = config.cluster.as_ref().map_or(&[][..], |cluster| &cluster.members);
+    Ok(require_cluster_gone(backup, config.node.id(), listed, &dialer).await?)
+}
+
+/// Makes the node of `config` the only member of the cluster in `backup`. The node must not run.
+///
+/// # Errors
+/// The directory is in use, is not empty or can't be written, or the node's id must not be used.
+pub async fn restore_backup(
+    backup: Backup,
+    config: &NodeConfig,
+    longest_checkout_ms: u64,
+    is_rehearsal: bool,
+    reason: ShortText,
+) -> Result<(), StartError> {
+    let mut directory = open_directory(config, StartOptions::default())?;
+    // The node would grant these units, although the restored ledger counts them as free.
+    if !matches!(directory.autonomy_store().load(), Ok(None)) {
+        return Err(RecoveryError::NotEmpty.into());
+    }
+    let stores = RaftStores::open(&directory).map_err(ConsensusStartError::from)?;
+    let by = ShortText::from_text_lossy("`leasehold backup restore`");
+    let options = RestoreOptions {
+        peer: local_peer(config, directory.incarnation()),
+        longest_checkout_ms,
+        is_rehearsal,
+        order: OperatorOrder { by, reason },
+        wall_ms: Clock::Steady.wall_ms(),
+    };
+    Ok(restore(backup, &mut directory, &stores, options).await?)
+}

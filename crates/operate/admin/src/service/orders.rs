@@ -1,0 +1,101 @@
+//! Helpers with which the operators' gRPC services write to the Raft log.
+//!
+//! An *order* is a command together with the operator's name and reason, which the event log shows.
+//! A handler parses the order, commits it with retries during an election, and then waits until
+//! this node has applied it (read-your-writes). The ledger, which is the state machine, may still
+//! refuse a committed command.
+
+use std::time::Duration;
+
+use leasehold_consensus::Consensus;
+use leasehold_ledger::command::{Command, CommandOutcome, CommandRefusal, OperatorOrder};
+use leasehold_ledger::id::ShortText;
+use leasehold_ledger::{Ledger, Level};
+use leasehold_node::actors::node_context::NodeContext;
+use leasehold_node::membership::with_order;
+use leasehold_transport::PeerInfo;
+use leasehold_wire::parse_field;
+use tonic::{Extensions, Request, Status};
+
+pub(crate) use leasehold_node::retry::{commit_with_retry, refusal_status};
+
+/// How long to wait until this node has applied a command. A follower applies the leader's entries
+/// within a few Raft heartbeats.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Names the operator who sent a request, as the audit trail does. Without a certificate, the text
+/// says so.
+fn operator_name(extensions: &Extensions) -> ShortText {
+    let name = extensions.get::<PeerInfo>().and_then(PeerInfo::holder).map(|holder| holder.name);
+    ShortText::from_text_lossy(name.as_deref().unwrap_or("an operator without a certificate"))
+}
+
+/// Builds an order from the request's sender and its `reason` field.
+pub(crate) fn parse_order<T>(request: &Request<T>, reason: &str) -> Result<OperatorOrder, Status> {
+    Ok(OperatorOrder {
+        by: operator_name(request.extensions()),
+        reason: parse_field("reason", reason)?,
+    })
+}
+
+/// Refuses what the cluster's format level lacks. `features` is a plural, such as "soft caps".
+pub(crate) fn require_level(ledger: &Ledger, needed: Level, features: &str) -> Result<(), Status> {
+    ledger.bootstrap_config().ok_or_else(super::not_bootstrapped)?;
+    let level = ledger.level();
+    if level < needed {
+        return Err(Status::failed_precondition(format!(
+            "{features} need format level {needed}, and the cluster is at level {level}: upgrade all \
+             nodes, and see `leasehold cluster level`"
+        )));
+    }
+    Ok(())
+}
+
+/// Commits an operator's order. If the ledger refuses it, the error is `FAILED_PRECONDITION`
+/// with the ledger's reason.
+pub(crate) async fn commit_order(
+    context: &NodeContext,
+    order: OperatorOrder,
+    command: Command,
+) -> Result<CommandOutcome, Status> {
+    commit_with_retry(context, with_order(order, command))
+        .await?
+        .map_err(|refusal| refusal_status(&refusal))
+}
+
+/// Like [`commit_order`], but a repeated order succeeds. Returns `true` if the order was already in
+/// force: the ledger refused it, and `is_duplicate` recognizes that refusal.
+pub(crate) async fn commit_order_idempotent(
+    context: &NodeContext,
+    order: OperatorOrder,
+    command: Command,
+    is_duplicate: impl Fn(&CommandRefusal) -> bool,
+) -> Result<bool, Status> {
+    match commit_with_retry(context, with_order(order, command)).await? {
+        Ok(_) => Ok(false),
+        Err(refusal) if is_duplicate(&refusal) => Ok(true),
+        Err(refusal) => Err(refusal_status(&refusal)),
+    }
+}
+
+/// Waits until `is_applied` holds for this node's ledger, so that its next responses show a
+/// committed command.
+pub(crate) async fn wait_until_applied(
+    consensus: &Consensus,
+    is_applied: impl Fn(&Ledger) -> bool,
+) {
+    wait_until_applied_for(consensus, APPLY_TIMEOUT, is_applied).await;
+}
+
+/// Like [`wait_until_applied`], with another timeout.
+pub(crate) async fn wait_until_applied_for(
+    consensus: &Consensus,
+    timeout: Duration,
+    is_applied: impl Fn(&Ledger) -> bool,
+) {
+    let mut applied = consensus.subscribe_applied();
+    let is_applied = || consensus.read(|replica| is_applied(&replica.ledger));
+    let wait = async { while !is_applied() && applied.changed().await.is_ok() {} };
+    // A timeout is no error: the command is committed, and only this node lags behind.
+    let _ = tokio::time::timeout(timeout, wait).await;
+}

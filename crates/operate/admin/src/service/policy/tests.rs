@@ -1,0 +1,169 @@
+//! Tables for the policy's file, and the timing of evictions. `crates/operate/leasehold/tests/program` has
+//! the commands at a real node.
+
+use leasehold_ledger::id::TenantId;
+use leasehold_ledger::policy::{CallTag, Policy};
+use leasehold_node::fanout::running_calls::{CallGroup, CallSums, ClusterCalls};
+use leasehold_types::limits::POLICY_BYTES_MAX;
+
+use super::evict::{cutoff_and_wait_ms, knows_evictions, old_sdk_warning};
+use super::parse::parse_policy_file;
+use super::render::{differences, render_tenants};
+
+const EXAMPLE: &str = include_str!("../../../../../../deploy/policy.example.toml");
+
+#[test]
+fn a_mistake_is_refused_with_its_line_and_cause() {
+    for (rules, line, cause) in [
+        ("caps = { cpa = 1 }", 2, "unknown key `caps` (did you mean `cap`?)"),
+        ("Max-Duration = '1h'", 2, "did you mean `max_duration`?"),
+        ("[tenant.b]", 2, "did you mean `tenants`?"),
+        ("[tenants.b.example]\nclients = []", 2, "dots needs quotes"),
+        ("[tenants.Acme]", 2, "lower-case"),
+        ("[[tenants.b]]", 2, "a table for each tenant"),
+        ("\n[tenants.a]", 3, "only once"),
+        ("replaces_revision = 1", 2, "above the first tenant"),
+        ("soft_caps = true", 2, "above the first tenant"),
+        ("clients = 'ivr'", 2, "a list in brackets"),
+        ("clients = [\u{201C}ivr\u{201D}]", 2, "a plain quote"),
+        ("clients = ['ivr ']", 2, "a space"),
+        ("clients = ['ivr-*']", 2, "is a pattern"),
+        ("clients = ['leasehold://role/engine/ivr']", 2, "is a URI"),
+        ("features = [\n'cpa',\n'tts*']", 4, "a prefix such as tts.*"),
+        ("```", 2, "Markdown"),
+        ("cap = 5", 2, "units by feature"),
+        ("cap = { tts.* = 5 }", 2, "a pattern in quotes"),
+        ("cap = { 'cpa': 5 }", 2, "write it as in cap"),
+        ("cap = { cpa = '5' }", 2, "without quotes"),
+        ("cap = { cpa = -1 }", 2, "negative"),
+        ("cap = { cpa = {} }", 2, "a whole number"),
+        ("cap = { cpa = 1,000 }", 2, "write 1000"),
+        ("cap = { cpa = 1.000 }", 2, "write 1000"),
+        ("cap = { asr.x = 1, 'asr.x' = 2 }", 2, "listed twice"),
+        ("[tenants.a.cap]\n'*' = 1\nasr.x = 2", 4, "overlap"),
+        ("[tenants.a.cap]\ncpa = 2\nreserve = { cpa = 1 }", 4, "move it up"),
+        ("reserve = { 'tts.*' = 1 }", 2, "not a pattern"),
+        ("cap.cpa = 1\nreserve.cpa = 2", 3, "raise the cap"),
+        ("features = []\nreserve.cpa = 2", 3, "does not allow it"),
+        ("default_for = ['x']\n[tenants.b]\ndefault_for = [\n'x']", 5, "default tenant a"),
+        ("default_for = ['*']", 2, "[tenants.default]"),
+        ("[tenants.default]\nclients = ['x']", 3, "remove `clients`"),
+        ("max_duration = 4h", 2, "max_duration = \"4h\""),
+        ("max_duration = 3600", 2, "with its unit"),
+        ("max_duration = '500ms'", 2, "whole seconds"),
+        ("max_duration = '0s'", 2, "is 0"),
+    ] {
+        let text = format!("[tenants.a]\n{rules}\n");
+        for text in [text.replace('\n', "\r\n"), text] {
+            let error = parse(&text).unwrap_err();
+            let has_line = error.starts_with(&format!("p.toml, line {line}: "));
+            assert!(has_line && error.contains(cause), "{rules}: {error}");
+        }
+    }
+}
+
+#[test]
+fn a_file_without_tenants_does_not_remove_the_policy() {
+    for text in ["", "\u{FEFF}\n", "# [tenants.a]", "[tenants]", "replaces_revision = 3"] {
+        assert!(parse(text).unwrap_err().contains("leasehold policy remove"), "{text}");
+    }
+}
+
+#[test]
+fn other_spellings_and_encodings_give_the_same_policy() {
+    let expected = parse(EXAMPLE).unwrap();
+    for (usual, other) in [
+        ("\n", "\r\n"),
+        ("\"asr.tier1\" =", "asr.tier1 ="),
+        ("4h", "4 Hours"),
+        ("4h", "240min"),
+        ("4h", "3h 60m"),
+        ("4h", "04:00:00"),
+    ] {
+        assert!(EXAMPLE.contains(usual));
+        let text = format!("\u{FEFF}{}", EXAMPLE.replace(usual, other));
+        let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        assert_eq!(parse(text).unwrap(), expected, "{other}");
+        assert_eq!(parse(utf16).unwrap(), expected, "{other}");
+    }
+}
+
+#[test]
+fn a_printed_policy_is_read_back_unchanged() {
+    let odd = "[tenants.'a.b']\nclients = ['\"\\ü', \"'\"]\ncap.'*' = 0\nmax_duration = '3d 1s'";
+    let policy = parse(format!("{EXAMPLE}{odd}")).unwrap();
+    assert_eq!(parse(render_tenants(&policy)).unwrap(), policy);
+}
+
+#[test]
+fn the_size_limit_applies_to_the_printed_policy() {
+    let names: String = (0..2_570).map(|number| format!("'{number:0200}',")).skip(1).collect();
+    let padded = |bytes| parse(format!("tenants.a.clients=[{names}'{}']", "x".repeat(bytes)));
+    let room = POLICY_BYTES_MAX - render_tenants(&padded(1).unwrap()).len();
+    let printed = render_tenants(&padded(1 + room).unwrap());
+    assert_eq!(render_tenants(&parse(format!("# A comment\n{printed}")).unwrap()), printed);
+    assert!(padded(2 + room).unwrap_err().contains("too large"));
+}
+
+#[test]
+fn the_difference_names_each_changed_value() {
+    let before = parse("[tenants.a]\ncap = { x = 1, y = 1 }\n[tenants.b]").unwrap();
+    let after = parse("[tenants.a]\ncap = { y = 1, x = 2 }\nfeatures = []").unwrap();
+    let changes = differences(&before, &after);
+    let rows = changes.iter().map(|change| [&*change.key, &*change.before, &*change.after]);
+    let expected = [["cap.\"x\"", "1", "2"], ["features", "", "[]"], ["", "[tenants.b]", ""]];
+    assert_eq!(Vec::from_iter(rows), expected);
+}
+
+#[test]
+fn one_key_makes_all_caps_soft_and_is_one_difference() {
+    let with = |line: &str| parse(format!("{line}\n[tenants.a]\ncap.x = 1\n[tenants.b]"));
+    let strict = with("").unwrap();
+    let soft = with("soft_caps = true").unwrap();
+    assert_eq!(
+        Vec::from_iter(soft.tenants.values().map(|rules| rules.has_soft_caps)),
+        [true, false]
+    );
+    assert_eq!(with("soft_caps = false").unwrap(), strict);
+    assert!(with("soft_caps = 'yes'").unwrap_err().contains("line 1: expected true or false"));
+    let changes = differences(&strict, &soft);
+    assert!(
+        matches!(&changes[..], [change] if change.key == "soft_caps" && change.after == "true")
+    );
+}
+
+#[test]
+fn an_order_evicts_all_calls_that_are_old_enough_and_no_younger_one() {
+    for older_than_ms in [0, 1_500, 60_000] {
+        for clock_ms in 100_000..101_000 {
+            let (started_by_s, wait_ms) = cutoff_and_wait_ms(clock_ms, older_than_ms);
+            let is_evicted = |began_ms| CallTag::second_after(began_ms) <= started_by_s;
+            assert!(is_evicted(clock_ms - older_than_ms + 1_000));
+            assert!(!is_evicted(clock_ms + wait_ms - older_than_ms - 250));
+        }
+    }
+    assert_eq!(cutoff_and_wait_ms(100_000, 200_000), (0, 0));
+}
+
+#[test]
+fn only_sdks_from_release_0_3_on_are_known_to_respect_an_eviction() {
+    assert!(["0.3.0", "0.10.1", "1.0.0"].into_iter().all(knows_evictions));
+    assert!(!["", "0.1.0", "0.2.0", "our-own"].into_iter().any(knows_evictions));
+}
+
+#[test]
+fn an_eviction_names_the_clients_whose_engines_would_check_out_again() {
+    let warning = |version: &str| {
+        let matching =
+            CallSums { calls_by_sdk: [(version.to_owned(), 3)].into(), ..Default::default() };
+        let group = CallGroup { client_name: "ivr".to_owned(), matching, ..Default::default() };
+        let groups = [((TenantId::DEFAULT, None), group)].into();
+        old_sdk_warning(&ClusterCalls { groups, ..Default::default() })
+    };
+    assert!(warning("0.2.0").unwrap().contains("3 calls to evict (clients: ivr)"));
+    assert_eq!(warning("0.3.0"), None);
+}
+
+fn parse(file: impl AsRef<[u8]>) -> Result<Policy, String> {
+    parse_policy_file("p.toml", file.as_ref()).map(|file| file.policy)
+}

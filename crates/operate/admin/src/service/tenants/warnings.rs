@@ -1,0 +1,88 @@
+//! The warnings of `leasehold status` and the dashboard about a policy that does not fully hold.
+
+use std::collections::BTreeSet;
+
+use leasehold_display::format_list;
+use leasehold_ledger::Ledger;
+use leasehold_ledger::event::EventKind;
+use leasehold_messages::GrantorReport;
+use leasehold_wire::v1::WarningKind;
+
+use crate::service::policy::did_you_mean;
+use crate::service::warnings::Warning;
+
+/// Healthy nodes confirm a policy within a few heartbeats, which needs no warning.
+const ROLLOUT_HEARTBEATS: u64 = 5;
+const MAX_UNDECLARED: usize = 10;
+
+pub(crate) fn collect(ledger: &Ledger) -> impl Iterator<Item = Warning> {
+    short_reservations(ledger).into_iter().chain(unconfirmed_policy(ledger))
+}
+
+/// Names the clients whose calls are billed to their default tenant, although they name another.
+pub(crate) fn undeclared_tenants<'a>(
+    ledger: &Ledger,
+    reports: impl Iterator<Item = &'a GrantorReport>,
+) -> Option<Warning> {
+    let policy = ledger.policy();
+    let requests = reports.flat_map(|report| &report.policy.undeclared);
+    let requests =
+        requests.filter(|kind| policy.is_undeclared(kind.tenant.as_ref())).take(MAX_UNDECLARED);
+    let texts: BTreeSet<String> = requests
+        .filter_map(|kind| {
+            let billed = ledger.tenant_name(policy.default_tenant(kind.client))?;
+            let named = describe_undeclared(ledger, kind.tenant.as_ref()?.as_str());
+            Some(format!("client {} names {named}, which counts for {billed}", kind.client_name))
+        })
+        .collect();
+    let text = format!(
+        "calls name tenants that the policy lacks: {}. Correct the engines or the policy. `leasehold usage \
+         months --all-tenants` shows this usage apart",
+        Vec::from_iter(texts.iter().map(String::as_str)).join("; ")
+    );
+    (!texts.is_empty()).then(|| Warning::new(WarningKind::UndeclaredTenant, text))
+}
+
+/// A name that resembles no tenant is left out, because it may be a caller's personal data.
+fn describe_undeclared(ledger: &Ledger, name: &str) -> String {
+    if ledger.tenant_id(name).is_some() {
+        return format!("the removed tenant `{name}`");
+    }
+    let declared = ledger.policy().tenants().values().map(|tenant| tenant.name.as_str());
+    match did_you_mean(name, declared).as_str() {
+        "" => "an unknown tenant".to_owned(),
+        suggestion => format!("`{name}`{suggestion}"),
+    }
+}
+
+fn short_reservations(ledger: &Ledger) -> Option<Warning> {
+    let short = ledger.reservations().into_iter().filter(|status| status.reserved < status.wanted);
+    let list = format_list(short.filter_map(|status| {
+        let tenant = ledger.tenant_name(status.tenant)?;
+        Some(format!("{tenant} has {} of {} {}", status.reserved, status.wanted, status.feature))
+    }));
+    let text = format!(
+        "the license sets have too few units for the reservations: {list}. Check `reserve` and \
+         `reserve_site` in the policy, or buy more units"
+    );
+    (!list.is_empty()).then(|| Warning::new(WarningKind::ReservationShort, text))
+}
+
+fn unconfirmed_policy(ledger: &Ledger) -> Option<Warning> {
+    let nodes = ledger.unconfirmed_nodes();
+    let first = *nodes.first()?;
+    let rollout_ms = ROLLOUT_HEARTBEATS * ledger.timings()?.heartbeat_ms;
+    let applied = ledger.events().rfind(|event| matches!(event.kind, EventKind::PolicySet { .. }));
+    if applied.is_some_and(|event| ledger.wall_ms().abs_diff(event.wall_ms) < rollout_ms) {
+        return None;
+    }
+    let (noun, verb) = if nodes.len() == 1 { ("node", "has") } else { ("nodes", "have") };
+    let text = format!(
+        "{noun} {} {verb} not confirmed revision {} of the policy, so the earlier rules may still \
+         apply there. Repair the network, or fence a machine that is off",
+        format_list(&nodes),
+        ledger.policy().revision()
+    );
+    let warning = Warning::new(WarningKind::PolicyUnconfirmed, text);
+    Some(if nodes.len() == 1 { warning.about(first) } else { warning })
+}

@@ -1,0 +1,323 @@
+//! Handles check-ins: an engine ends a checkout by presenting its *receipt* (its proof of the
+//! checkout) at any node. The response "accepted" means that the checkout has ended, so it can't be
+//! renewed and keeps no units in use.
+//!
+//! * A checkout that runs at this node ends at once.
+//! * If the checkout runs at another node, this node forwards the check-in there. It tracks the
+//!   request as a *move*, like a checkout that is being transferred here (see `checkout_moves.rs`).
+//! * If that node's lease has ended, its units are *frozen*. The ledger frees them if the node has
+//!   listed the call (see `claims.rs`). Otherwise they stay frozen until every checkout under that
+//!   lease must have expired.
+
+use std::collections::BTreeSet;
+
+use leasehold_ledger::id::{CheckoutId, ClientId};
+use leasehold_ledger::time::{Moment, Now};
+use leasehold_messages::{DenialKind, PeerRequest, ResponseTicket};
+use leasehold_types::limits::CHECKED_IN_MAX;
+
+use crate::Grantor;
+use crate::calls::checkout_moves::{MovePhase, PendingCheckin, SourceNode};
+use crate::calls::checkout_table::{CheckoutState, EXPIRY_BUCKET_MS};
+use crate::calls::incoming_moves::MOVE_RESPONSE_TIMEOUT_MS;
+use crate::lease::granting_right::GrantingRight;
+use crate::message::{EngineUsage, GrantorResponse};
+use crate::receipt::Receipt;
+
+/// The ids of checkouts that engines have checked in. The node stores them on disk, because after a
+/// restart it can't tell an ended checkout from a running one by its receipt.
+#[derive(Debug, Default)]
+pub(crate) struct CheckinLog {
+    /// Check-ins that are not on disk yet.
+    unsaved: Vec<CheckoutId>,
+    /// Check-ins from before the restart. They are dropped at `previous_expire_at`, when their
+    /// receipts have expired.
+    from_previous_process: BTreeSet<CheckoutId>,
+    previous_expire_at: Moment,
+}
+
+/// The result of forwarding a check-in to the node that has the checkout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ForwardCheckinOutcome {
+    /// The checkout has ended there, now or earlier.
+    Ended,
+    /// The node responded, but did not end the checkout.
+    NotEnded,
+    NoResponse,
+}
+
+impl CheckinLog {
+    fn record(&mut self, id: CheckoutId) {
+        if self.unsaved.len() < CHECKED_IN_MAX {
+            self.unsaved.push(id);
+        }
+    }
+
+    /// Whether an earlier process of this node has ended the checkout.
+    pub(crate) fn was_ended_by_previous_process(&mut self, now: Moment, id: CheckoutId) -> bool {
+        if self.previous_expire_at <= now {
+            self.from_previous_process.clear();
+        }
+        self.from_previous_process.contains(&id)
+    }
+}
+
+impl Grantor {
+    /// Returns the checkouts that were checked in since the last call, for the node to store.
+    pub fn take_checked_in(&mut self) -> Vec<CheckoutId> {
+        std::mem::take(&mut self.checkin_log.unsaved)
+    }
+
+    /// Puts back ids from [`Grantor::take_checked_in`] that did not reach the journal.
+    pub fn put_back_checked_in(&mut self, checked_in: Vec<CheckoutId>) {
+        self.checkin_log.unsaved.extend(checked_in);
+    }
+
+    /// Loads the check-ins that the node's previous process has stored.
+    pub fn restore_checked_in(&mut self, now: Now, checked_in: BTreeSet<CheckoutId>) {
+        self.checkin_log.from_previous_process = checked_in;
+        self.checkin_log.previous_expire_at = self.catalog.held_until(now.steady);
+    }
+
+    /// Ends a checkout, and counts what its engine did under it. Idempotent.
+    pub fn handle_checkin(
+        &mut self,
+        now: Now,
+        client: ClientId,
+        receipt_bytes: &[u8],
+        usage: &EngineUsage,
+        ticket: ResponseTicket,
+    ) {
+        match self.try_checkin(now, client, receipt_bytes, usage, ticket) {
+            Ok(true) => self.answer(ticket, GrantorResponse::Accepted),
+            Ok(false) => {}
+            Err(reason) => self.deny(ticket, reason),
+        }
+        self.send_next_operation(now);
+    }
+
+    /// Returns whether the checkout has ended. `false`: the response is deferred until the checkout
+    /// has ended at another node.
+    fn try_checkin(
+        &mut self,
+        now: Now,
+        client: ClientId,
+        receipt_bytes: &[u8],
+        usage: &EngineUsage,
+        ticket: ResponseTicket,
+    ) -> Result<bool, DenialKind> {
+        let receipt = self.open_receipt(now, client, receipt_bytes)?;
+        // Without a lease, the units of an ended checkout would not become available to others. The
+        // exception is an isolated node that still grants units during their *autonomy*, a grace
+        // period for partitions.
+        if let Some(reason) = self.no_lease_reason(now)
+            && !matches!(self.granting_right(now), GrantingRight::Isolated { .. })
+        {
+            return Err(reason);
+        }
+        self.claim_inherited(now, &receipt);
+        let checkout = self.checkouts.get(receipt.checkout);
+        let ends_checkout =
+            checkout.is_some_and(|checkout| checkout.state == CheckoutState::Running);
+        self.observe_checkin(now.steady, receipt.checkout, receipt.node);
+        let has_ended_here = self.end_local_checkout(now, &receipt)?;
+        if has_ended_here || self.are_units_frozen(&receipt) {
+            if !has_ended_here {
+                self.end_frozen_call(&receipt);
+            }
+            self.count_checkin(now, &receipt, usage, ends_checkout);
+            return Ok(true);
+        }
+        self.end_remote_checkout(now, receipt, receipt_bytes, usage, ticket)?;
+        Ok(false)
+    }
+
+    /// Whether the checkout's units are frozen: the lease of the granting node has ended, and the
+    /// checkout is not moving to this node.
+    fn are_units_frozen(&self, receipt: &Receipt) -> bool {
+        let is_moving = self.moves.get(receipt.checkout).is_some();
+        // Without a leader, the other node's lease would seem live for ever.
+        let is_out_of_reach = self.catalog.local_decisions().is_on_its_own
+            && self.catalog.are_unlimited(&receipt.lines);
+        !is_moving
+            && (is_out_of_reach
+                || !self.moves.may_have_live_lease(SourceNode::from_receipt(receipt)))
+    }
+
+    /// Handles a grant that did not reach its client, because the client was gone. If no other
+    /// client received the grant, this node forgets the checkout, and a retry with the same id gets
+    /// a new grant.
+    pub fn on_grant_undelivered(&mut self, now: Now, receipt: &[u8]) {
+        let Ok(Receipt { checkout: id, .. }) = self.catalog.receipt_keys.open(receipt) else {
+            return;
+        };
+        let Some(checkout) = self.checkouts.get_mut(id) else { return };
+        if checkout.receivers < u8::MAX {
+            checkout.receivers = checkout.receivers.saturating_sub(1);
+        }
+        if checkout.receivers > 0 || checkout.state != CheckoutState::Running {
+            return;
+        }
+        let lines = checkout.lines.clone();
+        let account = checkout.origin.tag.account();
+        self.uncount_grant(account, &lines);
+        self.observe_checkin(now.steady, id, self.config.node);
+        self.end_checkout(now, id);
+        self.checkouts.remove_ended(id);
+        self.send_next_operation(now);
+    }
+
+    /// Ends a checkout at the request of another node, where its engine checked it in. That node
+    /// counts the usage. The request is denied if the checkout is not here.
+    pub fn handle_forwarded_checkin(
+        &mut self,
+        now: Now,
+        receipt_bytes: &[u8],
+        ticket: ResponseTicket,
+    ) {
+        let receipt = self.catalog.receipt_keys.open(receipt_bytes).ok();
+        let has_ended = receipt.is_some_and(|receipt| {
+            self.no_lease_reason(now).is_none()
+                && self.end_local_checkout(now, &receipt) == Ok(true)
+        });
+        if has_ended {
+            self.answer(ticket, GrantorResponse::Accepted);
+        } else {
+            self.deny(ticket, DenialKind::NotReady);
+        }
+        self.send_next_operation(now);
+    }
+
+    /// Ends the checkout if it runs here. Returns whether it has ended here, now or earlier.
+    fn end_local_checkout(&mut self, now: Now, receipt: &Receipt) -> Result<bool, DenialKind> {
+        let checkout = self.checkouts.get(receipt.checkout);
+        match checkout.map(|checkout| checkout.state) {
+            Some(CheckoutState::Running) => {
+                self.counters.checked_in += 1;
+                if let Some((lines, renewed_at)) =
+                    checkout.map(|checkout| (checkout.lines.clone(), checkout.renewed_at))
+                {
+                    // If very many checkouts expire at once, the expiry timer falls behind. This
+                    // checkout may then be long overdue. So bill its time only up to when the timer
+                    // should have ended it.
+                    let until =
+                        now.steady.min(self.catalog.held_until(renewed_at) + EXPIRY_BUCKET_MS);
+                    self.count_time(receipt, &lines, renewed_at, until);
+                }
+                self.hold_permits_if_doubtful(now.steady, receipt);
+                self.end_checkout(now, receipt.checkout);
+                self.checkin_log.record(receipt.checkout);
+                Ok(true)
+            }
+            Some(CheckoutState::Ended) => Ok(true),
+            // The checkout is being transferred to another node. Its new node is known only once
+            // the ledger (the replicated state machine) has moved it.
+            Some(CheckoutState::Departing) => Err(DenialKind::NotReady),
+            None => Ok(self.has_ended_here(receipt)),
+        }
+    }
+
+    /// Starts to end a checkout that runs at another node. The response is deferred until the
+    /// checkout has ended, or the move times out.
+    fn end_remote_checkout(
+        &mut self,
+        now: Now,
+        receipt: Receipt,
+        receipt_bytes: &[u8],
+        usage: &EngineUsage,
+        ticket: ResponseTicket,
+    ) -> Result<(), DenialKind> {
+        let id = receipt.checkout;
+        let source = SourceNode::from_receipt(&receipt);
+        // A check-in does not state the receipt's age, so assume that the full lifetime is left.
+        let age_ms = 0;
+        let is_new_move = self.register_move(now, receipt, receipt_bytes, age_ms)?;
+        let phase = self.moves.update(id, |checkout_move| {
+            checkout_move.set_response_deadline(now.steady + MOVE_RESPONSE_TIMEOUT_MS);
+            let checkin = checkout_move.checkin.get_or_insert_default();
+            checkin.tickets.push(ticket);
+            // Retries repeat the report, so keep only the first one.
+            if checkin.usage == EngineUsage::default() {
+                checkin.usage = usage.clone();
+            }
+            checkout_move.phase.clone()
+        });
+        match phase {
+            _ if is_new_move => self.forward_checkin(now, id, source),
+            Some(MovePhase::ForwardingCheckin(source)) => self.forward_checkin(now, id, source),
+            // The move waited for free units of this node, to continue the checkout here. They are
+            // not needed any more. `ReclaimPending` asks the ledger where the checkout's own units
+            // are.
+            Some(MovePhase::AwaitingSubstitute { .. } | MovePhase::HandingOver(_)) => {
+                self.moves.set_phase(id, MovePhase::ReclaimPending)
+            }
+            Some(MovePhase::ReclaimPending | MovePhase::ReclaimInFlight | MovePhase::Arriving)
+            | None => {}
+        }
+        Ok(())
+    }
+
+    /// Asks the node where the checkout runs to end it.
+    pub(crate) fn forward_checkin(&mut self, now: Now, id: CheckoutId, source: SourceNode) {
+        self.moves.set_phase(id, MovePhase::ForwardingCheckin(source));
+        if self.moves.should_skip_request(now.steady, source, id) {
+            return;
+        }
+        let receipt = self
+            .moves
+            .get(id)
+            .map(|checkout_move| checkout_move.receipt_bytes.clone())
+            .unwrap_or_default();
+        self.send_peer_request(PeerRequest::ForwardCheckin {
+            to: source.node,
+            checkout: id,
+            receipt,
+        });
+    }
+
+    /// Handles the other node's response to a forwarded check-in.
+    pub(crate) fn on_forward_checkin_response(
+        &mut self,
+        now: Now,
+        id: CheckoutId,
+        outcome: ForwardCheckinOutcome,
+    ) {
+        let phase = self.moves.get(id).map(|checkout_move| &checkout_move.phase);
+        let Some(MovePhase::ForwardingCheckin(source)) = phase.cloned() else { return };
+        if outcome == ForwardCheckinOutcome::NoResponse {
+            self.moves.mark_unresponsive(now.steady, source, id);
+            return;
+        }
+        self.moves.mark_responsive(source.node);
+        if outcome == ForwardCheckinOutcome::Ended {
+            self.finish_move_as_ended(now, id);
+        } else {
+            // The checkout may have moved to yet another node. The ledger knows where it is.
+            self.moves.set_phase(id, MovePhase::ReclaimPending);
+        }
+        self.on_tick(now);
+    }
+
+    /// Whether the engine has checked in this moving checkout.
+    pub(crate) fn has_pending_checkin(&self, id: CheckoutId) -> bool {
+        self.moves.get(id).is_some_and(|checkout_move| checkout_move.checkin.is_some())
+    }
+
+    /// Finishes a move whose checkout has ended: denies the waiting renewals, and accepts the
+    /// waiting check-ins.
+    pub(crate) fn finish_move_as_ended(&mut self, now: Now, id: CheckoutId) {
+        let Some(checkout_move) = self.moves.remove(id) else { return };
+        checkout_move
+            .tickets
+            .into_iter()
+            .for_each(|ticket| self.deny(ticket, DenialKind::ReceiptExpired));
+        let Some(PendingCheckin { tickets, usage }) = checkout_move.checkin else { return };
+        // If no check-in waits any longer, the engine has got a denial, and will report its usage
+        // again.
+        if !tickets.is_empty() {
+            let ends_checkout_here = false;
+            self.count_checkin(now, &checkout_move.receipt, &usage, ends_checkout_here);
+        }
+        tickets.into_iter().for_each(|ticket| self.answer(ticket, GrantorResponse::Accepted));
+    }
+}

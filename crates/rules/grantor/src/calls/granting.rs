@@ -1,0 +1,475 @@
+//! The core of the grantor, the in-memory state machine that grants this node's license units to
+//! engines. It picks the pools for a request, records the checkout, serves the wait queue, and
+//! releases the units when a checkout ends or expires. `engine_requests.rs` calls it for each
+//! request, and `Grantor::on_tick` for timed work.
+//!
+//! A *pool* is one feature of one license set, and a feature may have several. A request has one
+//! *line* for each feature. The *receipt*, the engine's proof of its checkout, has one line for
+//! each pool used, and holds only a few lines. The node gets its units from the *ledger*, the
+//! replicated state machine, and returns them to it.
+//!
+//! Besides new requests, the queue holds *substitutions*. These are checkouts that have failed over
+//! from another node, and need free units here because their own are unavailable.
+
+use std::collections::BTreeMap;
+
+use leasehold_ledger::id::{CheckoutId, FeatureId, PoolId, TenantId};
+use leasehold_ledger::time::{Moment, Now};
+use leasehold_messages::{DenialKind, FeatureUnits};
+use leasehold_types::limits::LINES_PER_RECEIPT_MAX;
+use smallvec::SmallVec;
+
+use crate::Grantor;
+use crate::calls::checkout_table::{Checkout, CheckoutOrigin, CheckoutState, CheckoutUsage};
+use crate::lease::granting_right::GrantingRight;
+use crate::message::GrantorResponse;
+use crate::queue::wait_queue::{GroupDemand, QueueKey, QueuePosition, Waiter, WaiterKind};
+use crate::receipt::{ReceiptLine, ReceiptLines};
+use crate::tenants::reserved_parts::PoolScope;
+use crate::units::pool_balance::{PoolBalance, ReleasedUnits};
+
+/// A checkout that is being transferred to another node is checked for expiry again after this
+/// time. The ledger will soon confirm or refuse the transfer.
+const DEPARTING_RECHECK_MS: u64 = 1_000;
+
+/// Units of each feature that are reserved for waiting requests.
+type ReservedUnits = BTreeMap<FeatureId, u64>;
+
+/// Units of some pools. Most requests need few, so the list stays on the stack.
+type UnitsByPool = SmallVec<[(PoolId, u64); 4]>;
+
+fn add_reserved(reserved: &mut ReservedUnits, line: &FeatureUnits, checkout_count: u64) {
+    let units = reserved.entry(line.feature.clone()).or_default();
+    *units = units.saturating_add(line.units.saturating_mul(checkout_count));
+}
+
+/// Too few units are free for some line, or they are in more pools than one receipt can name.
+#[derive(Debug)]
+pub(crate) struct NotEnoughFreeUnits;
+
+/// Which pools a request takes its units from first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PoolOrder {
+    /// The normal order, which starts with the license sets of this site.
+    Preferred,
+    /// The pools with the most free units. This needs fewer pools, which helps if the normal order
+    /// needs more than a receipt can name.
+    LargestFirst,
+}
+
+impl Grantor {
+    /// Takes all the requested units out of the pool balances, or none.
+    pub(crate) fn take_units(
+        &mut self,
+        now: Now,
+        lines: &[FeatureUnits],
+        scope: PoolScope,
+    ) -> Result<ReceiptLines, NotEnoughFreeUnits> {
+        let right = self.granting_right(now);
+        let mut plan = self.choose_pools(right, lines, scope, PoolOrder::Preferred)?;
+        if plan.len() > LINES_PER_RECEIPT_MAX {
+            // These pools don't fit into one receipt. Try with fewer, larger ones.
+            plan = self.choose_pools(right, lines, scope, PoolOrder::LargestFirst)?;
+        }
+        if plan.len() > LINES_PER_RECEIPT_MAX {
+            return Err(NotEnoughFreeUnits);
+        }
+        let granted: SmallVec<[ReceiptLine; 2]> = plan
+            .into_iter()
+            .filter_map(|(pool, units)| {
+                self.mark_feature_dirty(pool);
+                self.balances.grant(now.steady, pool, units)
+            })
+            .collect();
+        ReceiptLines::new(granted).ok_or(NotEnoughFreeUnits)
+    }
+
+    /// Decides how many free units to take from which pools.
+    fn choose_pools(
+        &self,
+        right: GrantingRight,
+        lines: &[FeatureUnits],
+        scope: PoolScope,
+        order: PoolOrder,
+    ) -> Result<UnitsByPool, NotEnoughFreeUnits> {
+        let mut plan = UnitsByPool::new();
+        // Fill each line greedily from the pools of its feature, in the given order.
+        for line in lines {
+            let pools = self.usable_pools(right, &line.feature, scope).into_iter();
+            // A node that is isolated from the leader may grant only units whose *autonomy* (a
+            // grace period for partitions) has not run out.
+            let may_grant = |pool: &PoolId| {
+                let autonomy_ms = || self.balances.get(*pool).map_or(0, PoolBalance::autonomy_ms);
+                right == GrantingRight::Leased || self.may_grant(right, autonomy_ms())
+            };
+            let free = pools.filter(may_grant).map(|pool| match right {
+                GrantingRight::Leased => (pool, self.grantable_in_pool(pool)),
+                // Include units that the leader has asked this node to return, because an isolated
+                // node can't return them now.
+                GrantingRight::Isolated { .. } | GrantingRight::Denied(_) => {
+                    (pool, self.free_unless_overdrawn(pool))
+                }
+            });
+            let mut free: UnitsByPool = free.filter(|(_, free)| *free > 0).collect();
+            if order == PoolOrder::LargestFirst {
+                free.sort_by_key(|(_, free)| std::cmp::Reverse(*free));
+            }
+            let mut missing = line.units;
+            for (pool, free) in free {
+                if missing == 0 {
+                    break;
+                }
+                plan.push((pool, missing.min(free)));
+                missing -= missing.min(free);
+            }
+            if missing > 0 {
+                return Err(NotEnoughFreeUnits);
+            }
+        }
+        Ok(plan)
+    }
+
+    /// Grants these units to the client of a request: records the checkout and issues its receipt.
+    pub(crate) fn grant(
+        &mut self,
+        now: Now,
+        mut origin: CheckoutOrigin,
+        lines: ReceiptLines,
+        waited_ms: u64,
+    ) -> GrantorResponse {
+        origin.tag = self.complete_tag(now.steady, origin.client, origin.tag);
+        self.counters.granted += 1;
+        let id = self.checkouts.next_id(self.receipt_epoch());
+        let receipt = self.seal_receipt(id, now.steady, &origin, &lines);
+        self.count_grant(origin.tag.account(), &lines);
+        self.activity.record_grant(now.steady, origin.request.into(), id);
+        self.record_checkout(now, id, origin, lines.clone(), CheckoutUsage::InUse, waited_ms);
+        self.review_missing_permits(now.steady, origin.tag.tenant, &lines);
+        GrantorResponse::Granted { receipt, lifetime: self.catalog.lifetime_from(now.steady) }
+    }
+
+    /// Adds a running checkout to the checkout table. `waited_ms`: how long its request was queued.
+    pub(crate) fn record_checkout(
+        &mut self,
+        now: Now,
+        id: CheckoutId,
+        origin: CheckoutOrigin,
+        lines: ReceiptLines,
+        usage: CheckoutUsage,
+        waited_ms: u64,
+    ) {
+        if usage.is_in_use() {
+            self.add_in_use(now.steady, origin.tag.tenant, &lines);
+        }
+        let checkout = Checkout {
+            id,
+            origin,
+            issued_at: now.steady,
+            renewed_at: now.steady,
+            ttl_ms: self.catalog.ttl_ms().saturating_sub(waited_ms.try_into().unwrap_or(u32::MAX)),
+            lines,
+            state: CheckoutState::Running,
+            usage,
+            receivers: 1,
+            began_without_tenant: origin.tag.tenant == TenantId::NONE,
+        };
+        let check_at = checkout.in_use_until();
+        self.checkouts.insert(checkout, check_at);
+    }
+
+    /// Ends a checkout. Its units become free. Units that moved here with the checkout go back to
+    /// the ledger instead.
+    pub(crate) fn end_checkout(&mut self, now: Now, id: CheckoutId) {
+        let Some(checkout) = self.checkouts.get_mut(id) else { return };
+        if checkout.state == CheckoutState::Departing {
+            // The ledger may have moved the units already. In that case, the new node ends the
+            // checkout.
+            return;
+        }
+        let usage = std::mem::replace(&mut checkout.usage, CheckoutUsage::HeldBack);
+        let tenant = checkout.origin.tag.tenant;
+        let Some(lines) = self.checkouts.end(id, now.steady) else { return };
+        self.meter.time_before_move.remove(&id);
+        self.stale_copies.forget_grant(id);
+        self.review_permits(now.steady, tenant, &lines);
+        if usage.is_in_use() {
+            self.subtract_in_use(now.steady, tenant, &lines);
+        } else {
+            self.stale_copies.remove(id);
+        }
+        for line in lines.iter() {
+            self.release_line(now, line);
+        }
+        self.revoke_claim(id, &lines);
+    }
+
+    /// Releases the units of a line that no engine uses any longer. They normally become free here.
+    /// They go back to the ledger if they moved here with the checkout, if the pool is overdrawn
+    /// (more units are allocated than entitled), or if a request at another node has priority.
+    pub(crate) fn release_line(&mut self, now: Now, line: &ReceiptLine) {
+        self.queue.on_units_freed(now.steady);
+        match self.balances.release(line) {
+            ReleasedUnits::Bound(action) => self.operations.push(action),
+            ReleasedUnits::Free(pool) if self.headroom.is_overdrawn(pool) => {
+                // Return all free units of the pool.
+                self.headroom.recall(pool, u64::MAX);
+            }
+            ReleasedUnits::Free(pool) if self.has_remote_waiter_priority(now.steady, pool) => {
+                self.headroom.yield_to_remote_waiters(pool, line.units.get());
+            }
+            ReleasedUnits::Free(_) | ReleasedUnits::NotHeld => {}
+        }
+    }
+
+    /// Ends checkouts whose lifetime is over, and removes those that ended long ago.
+    pub(crate) fn expire_checkouts(&mut self, now: Now) {
+        for id in self.checkouts.take_due(now.steady) {
+            let Some(checkout) = self.checkouts.get(id) else { continue };
+            // If the checkout has ended, `renewed_at` is when it ended. Its record then stays for
+            // one more lifetime, so that a late retry of its request is recognized.
+            let held_until = self.catalog.held_until(checkout.renewed_at);
+            let in_use_until = checkout.in_use_until().min(held_until);
+            let is_in_use = checkout.usage.is_in_use();
+            self.engines.touch(now.steady, checkout.origin.engine);
+            match checkout.state {
+                CheckoutState::Departing => {
+                    self.checkouts.schedule_expiry_check(id, now.steady + DEPARTING_RECHECK_MS)
+                }
+                // The checkout was renewed or has ended since this check was scheduled.
+                _ if is_in_use && in_use_until > now.steady => {
+                    self.checkouts.schedule_expiry_check(id, in_use_until)
+                }
+                _ if held_until > now.steady => {
+                    if is_in_use {
+                        self.stop_counting(now.steady, id, CheckoutUsage::HeldBack);
+                    }
+                    self.checkouts.schedule_expiry_check(id, held_until)
+                }
+                CheckoutState::Ended => self.checkouts.remove_ended(id),
+                CheckoutState::Running => {
+                    self.counters.expired += 1;
+                    self.record_expiry(now, id);
+                    self.end_checkout(now, id);
+                    self.checkouts.schedule_expiry_check(id, self.catalog.held_until(now.steady));
+                }
+            }
+        }
+    }
+
+    /// Serves waiting requests as far as free units last. The running time is proportional to the
+    /// number of groups of identical requests. That matters because the grantor serves no request
+    /// meanwhile.
+    pub(crate) fn serve_queue(&mut self, now: Now) {
+        self.remove_abandoned_substitutes();
+        self.queue.begin_serving(now.steady);
+        if self.queue.len() == 0 && self.permit_queue.len() == 0 {
+            return;
+        }
+        let right = self.granting_right(now);
+        if !matches!(right, GrantingRight::Denied(_)) {
+            self.serve_in_order(now, right);
+        }
+        if !self.is_cut_off(now, right) {
+            return self.serve_permit_queues(now, right);
+        }
+        // This node gets no more units, but other nodes may have free ones.
+        self.deny_new_waiters(now, DenialKind::CutOff);
+        // The permits of those requests are free again, and so are recalled ones, which can't go back.
+        self.permit_queue.schedule_serving_all(now.steady);
+        self.serve_permit_queues(now, right);
+        self.deny_permit_waiters(now, DenialKind::CutOff);
+    }
+
+    /// Whether the lease has expired, so that a request would wait in vain.
+    pub(crate) fn is_cut_off(&self, now: Now, right: GrantingRight) -> bool {
+        right != GrantingRight::Leased
+            && self.lease.grant_until().is_some_and(|until| until <= now.steady)
+    }
+
+    /// Serves the queue by the rules in `queue/wait_queue.rs`. Requests that can't be served may
+    /// reserve units.
+    fn serve_in_order(&mut self, now: Now, right: GrantingRight) {
+        let mut reserved = ReservedUnits::new();
+        let mut heads = self.queue.group_heads();
+        while let Some(position) = heads.pop_first() {
+            let Some(waiter) = self.queue.get(position.id) else { continue };
+            let key = waiter.queue_key();
+            if !self.has_kept_permits(right, waiter.tenant(), &key.lines)
+                && let Some(waiter) = self.queue.remove(position.id)
+            {
+                self.wait_for_permits(now, waiter);
+            } else if self.has_unreserved_units(&reserved, &key.lines, key.scope)
+                && let Ok(granted) = self.take_units(now, &key.lines, key.scope)
+                && let Some(waiter) = self.queue.remove(position.id)
+            {
+                self.serve_waiter(now, waiter, granted);
+            } else {
+                if right == GrantingRight::Leased {
+                    self.reserve_for_waiter(now.steady, position, &key, &mut reserved);
+                }
+                continue;
+            }
+            // The next request of the same group competes at its own position.
+            heads.extend(self.queue.group_head(&key));
+        }
+    }
+
+    /// Grants a request that has its permits and is in no queue. Returns it if it has to wait.
+    pub(crate) fn serve_at_once(&mut self, now: Now, waiter: Waiter) -> Option<Waiter> {
+        // An isolated node holds no units back for waiting requests.
+        let is_isolated = self.granting_right(now) != GrantingRight::Leased;
+        if (is_isolated || self.can_bypass_queue(now, &waiter.lines, waiter.scope))
+            && let Ok(granted) = self.take_units(now, &waiter.lines, waiter.scope)
+        {
+            self.serve_waiter(now, waiter, granted);
+            return None;
+        }
+        Some(waiter)
+    }
+
+    /// Queues a request that has its permits, or denies it if the queue is full.
+    pub(crate) fn wait_for_licenses(&mut self, now: Now, waiter: Waiter) {
+        let waiter = Waiter { scope: self.current_scope(&waiter), reported_in: None, ..waiter };
+        if let WaiterKind::NewCheckout(origin) = waiter.kind
+            && !self.queue.has_capacity(origin.client, &waiter.queue_key())
+        {
+            return self.deny_removed_waiter(now, waiter, DenialKind::Exhausted.into());
+        }
+        self.queue.push(waiter);
+        // Units may be reserved for older requests for a short time. Try again after that.
+        self.queue.wake_after_priority_window(now.steady);
+    }
+
+    /// Whether a new request can be served now without taking units reserved for waiting ones.
+    pub(crate) fn can_bypass_queue(
+        &self,
+        now: Now,
+        lines: &[FeatureUnits],
+        scope: PoolScope,
+    ) -> bool {
+        let mut reserved = ReservedUnits::new();
+        let shares_feature =
+            |demand: &GroupDemand<'_>| lines.iter().any(|line| demand.units_of(&line.feature) > 0);
+        for demand in self.queue.demands().filter(shares_feature) {
+            self.reserve_for_waiter(now.steady, demand.head, demand.key, &mut reserved);
+            if self.queue.has_freed_units() {
+                // Units just became free, perhaps enough for all requests of this group. So reserve
+                // units for the requests behind the first one, too.
+                let behind_head = self.waiting_checkout_count(&demand).saturating_sub(1);
+                demand
+                    .key
+                    .lines
+                    .iter()
+                    .for_each(|line| add_reserved(&mut reserved, line, behind_head));
+            }
+        }
+        self.has_unreserved_units(&reserved, lines, scope)
+    }
+
+    /// Adds the units that a waiting request reserves, if it reserves any now.
+    fn reserve_for_waiter(
+        &self,
+        now: Moment,
+        position: QueuePosition,
+        key: &QueueKey,
+        reserved: &mut ReservedUnits,
+    ) {
+        if !self.queue.is_reserving(position, now) {
+            return;
+        }
+        // All substitutions that need the same units share one position in the queue.
+        let checkout_count =
+            if position.is_new { 1 } else { self.moves.count_awaiting_substitute(key) as u64 };
+        key.lines.iter().for_each(|line| add_reserved(reserved, line, checkout_count));
+    }
+
+    /// Whether enough units are free to leave the reserved ones untouched.
+    fn has_unreserved_units(
+        &self,
+        reserved: &ReservedUnits,
+        lines: &[FeatureUnits],
+        scope: PoolScope,
+    ) -> bool {
+        lines.iter().all(|line| {
+            reserved.get(&line.feature).is_none_or(|reserved| {
+                let mut pools = self.pools_for(&line.feature, scope);
+                if self.grantable_in_pools(&pools) >= reserved.saturating_add(line.units) {
+                    return true;
+                }
+                // Earlier requests hold no units of a reserved part back, because few may use them.
+                pools.retain(|pool| pool.is_part());
+                self.grantable_in_pools(&pools) >= line.units
+            })
+        })
+    }
+
+    /// Gives these units to a request from the queue, or to one of the substitutions that share the
+    /// entry.
+    fn serve_waiter(&mut self, now: Now, waiter: Waiter, lines: ReceiptLines) {
+        match waiter.kind {
+            WaiterKind::NewCheckout(origin) => {
+                // An engine that has retried counts from its retry, whose time is not known.
+                let has_retried = waiter.tickets.len() > 1;
+                let waited_ms =
+                    if has_retried { 0 } else { now.steady.since(waiter.waiting_since) };
+                let answer = self.grant(now, origin, lines, waited_ms);
+                // `grant` has counted one receiver. Each further ticket is a retry that waits, too.
+                self.checkouts
+                    .add_receivers(origin.request, waiter.tickets.len().saturating_sub(1));
+                for ticket in waiter.tickets {
+                    self.answer(ticket, answer.clone());
+                }
+            }
+            WaiterKind::Substitute => {
+                let key = waiter.queue_key();
+                self.complete_substitution(now, &key, lines);
+                if self.moves.count_awaiting_substitute(&key) > 0 {
+                    // More substitutions wait for the same units. Requeue their entry, behind the
+                    // entries of other substitutions.
+                    self.queue.push(waiter);
+                }
+            }
+        }
+    }
+
+    /// Units of each feature that waiting requests need.
+    pub(crate) fn waiting_units_by_feature(&self) -> BTreeMap<FeatureId, u64> {
+        let mut waiting_units: BTreeMap<FeatureId, u64> = BTreeMap::new();
+        for demand in self.queue.demands() {
+            let checkout_count = self.waiting_checkout_count(&demand);
+            for line in &demand.key.lines {
+                let units = waiting_units.entry(line.feature.clone()).or_default();
+                *units = units.saturating_add(line.units.saturating_mul(checkout_count));
+            }
+        }
+        waiting_units
+    }
+
+    /// How many checkouts wait for these units: new checkouts and substitutions.
+    pub(crate) fn waiting_checkout_count(&self, demand: &GroupDemand<'_>) -> u64 {
+        let is_new = demand.head.is_new;
+        let running =
+            if is_new { 0 } else { self.moves.count_awaiting_substitute(demand.key) as u64 };
+        demand.new_checkouts + running
+    }
+
+    /// The pools that may serve a line, the preferred one first.
+    pub(crate) fn pools_for(&self, feature: &FeatureId, scope: PoolScope) -> Vec<PoolId> {
+        self.usable_pools(GrantingRight::Leased, feature, scope).into_vec()
+    }
+
+    /// Free units of these pools that may be granted.
+    pub(crate) fn grantable_in_pools(&self, pools: &[PoolId]) -> u64 {
+        pools.iter().map(|pool| self.grantable_in_pool(*pool)).sum()
+    }
+
+    /// Free units of the pool that may be granted, without those that are about to be returned.
+    fn grantable_in_pool(&self, pool: PoolId) -> u64 {
+        self.free_unless_overdrawn(pool).saturating_sub(self.headroom.recalled(pool))
+    }
+
+    /// Free units of the pool, or 0 if it is overdrawn.
+    fn free_unless_overdrawn(&self, pool: PoolId) -> u64 {
+        if self.headroom.is_overdrawn(pool) { 0 } else { self.balances.free(pool) }
+    }
+}

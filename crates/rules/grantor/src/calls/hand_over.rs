@@ -1,0 +1,325 @@
+//! The sending side of a checkout's move between two live nodes. When an engine renews at another
+//! node, that node asks this node's grantor (the part that grants license units) to *hand over* the
+//! checkout (see `incoming_moves.rs`). The request includes the engine's *receipt*, its proof of
+//! the checkout.
+//!
+//! 1. The grantor marks the checkout as *departing*, and stops renewing it.
+//! 2. It asks the ledger (the Raft-replicated record of which node holds which license units) to
+//!    move the checkout's units to the other node.
+//! 3. It reports the outcome to that node. If the ledger has refused, the checkout keeps running
+//!    here.
+//!
+//! The grantor remembers a *departed* checkout until its old receipts have expired, so that it does
+//! not mistake it for one that has ended.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use leasehold_ledger::command::{ActionOutcome, AllocationAction, AllocationLine};
+use leasehold_ledger::id::{CheckoutId, NodeId};
+use leasehold_ledger::time::{Moment, Now};
+use leasehold_messages::{HandOverOutcome, ResponseTicket};
+
+use crate::Grantor;
+use crate::calls::checkout_table::{CheckoutState, CheckoutTable, CheckoutUsage};
+use crate::invariant::GrantorInvariantError;
+use crate::lease::granting_right::GrantingRight;
+use crate::message::GrantorResponse;
+use crate::receipt::{Receipt, ReceiptLine};
+
+/// Checkouts that are leaving this node, and those that have left.
+#[derive(Debug, Default)]
+pub(crate) struct OutgoingMoves {
+    /// Checkouts that the ledger was asked to move.
+    departing: BTreeMap<CheckoutId, PendingHandOver>,
+    /// Checkouts that were handed over, and when their old receipts must have expired.
+    pub(crate) departed: ExpiringCheckoutSet,
+}
+
+#[derive(Debug)]
+struct PendingHandOver {
+    to: NodeId,
+    /// Requests that wait for the result.
+    tickets: Vec<ResponseTicket>,
+    /// The receipt that the engine presented at the other node.
+    receipt: Receipt,
+    /// When that node asked for the checkout.
+    requested_at: Moment,
+}
+
+impl OutgoingMoves {
+    pub(crate) fn has_departing(&self) -> bool {
+        !self.departing.is_empty()
+    }
+
+    /// Checks that every checkout which the ledger was asked to move is marked as departing. The
+    /// running time is proportional to the number of departing checkouts. That matters because the
+    /// grantor serves no request meanwhile.
+    pub(crate) fn check_invariants(
+        &self,
+        checkouts: &CheckoutTable,
+    ) -> Result<(), GrantorInvariantError> {
+        let state = |id: &CheckoutId| checkouts.get(*id).map(|checkout| checkout.state);
+        let unmarked = self.departing.keys().find(|id| state(id) != Some(CheckoutState::Departing));
+        unmarked.map_or(Ok(()), |id| Err(GrantorInvariantError::NotDeparting { checkout: *id }))
+    }
+
+    /// Forgets all departures, because the lease has ended. Returns the requests that still wait
+    /// for a result.
+    pub(crate) fn clear(&mut self) -> Vec<ResponseTicket> {
+        self.departed.clear();
+        let departing = std::mem::take(&mut self.departing);
+        departing.into_values().flat_map(|hand_over| hand_over.tickets).collect()
+    }
+}
+
+impl Grantor {
+    /// Handles the request of another node for a checkout whose engine now uses that node.
+    pub fn handle_hand_over(
+        &mut self,
+        now: Now,
+        receipt_bytes: &[u8],
+        to: NodeId,
+        ticket: ResponseTicket,
+    ) {
+        let outcome = match self.catalog.receipt_keys.open(receipt_bytes) {
+            Ok(_) if self.lease.is_retired && self.has_claims => Some(HandOverOutcome::Stopping),
+            // A grantor whose lease has ended can't tell which checkouts still run here: other
+            // nodes may have taken them over.
+            Ok(_) if self.no_lease_reason(now).is_some() => Some(HandOverOutcome::NotNow),
+            Ok(receipt) => self.start_hand_over(now, receipt, to, ticket),
+            // The other node has verified the receipt, so it is genuine. This grantor may not have
+            // the key yet.
+            Err(_) => Some(HandOverOutcome::NotNow),
+        };
+        if let Some(outcome) = outcome {
+            self.answer(ticket, GrantorResponse::HandOver(outcome));
+        }
+        self.send_next_operation(now);
+    }
+
+    /// Returns the outcome if it is known at once. `None`: the response is deferred until the
+    /// ledger has decided.
+    fn start_hand_over(
+        &mut self,
+        now: Now,
+        receipt: Receipt,
+        to: NodeId,
+        ticket: ResponseTicket,
+    ) -> Option<HandOverOutcome> {
+        let id = receipt.checkout;
+        self.resume_on_superseded_lines(now, &receipt);
+        self.claim_inherited(now, &receipt);
+        // A checkout that is not in the table has certainly ended only if this node granted it
+        // under the current lease and has not handed it over (`has_ended_here`).
+        if self.checkouts.get(id).is_none() && !self.has_ended_here(&receipt) {
+            // The checkout may have run under an earlier lease (epoch) of this node. Don't report
+            // it as ended. Once the ledger has recorded the end of that lease, the other node can
+            // take the checkout's units directly from the ledger.
+            return Some(HandOverOutcome::NotNow);
+        }
+        let is_in_doubt = self
+            .checkouts
+            .get(id)
+            .is_some_and(|checkout| self.is_reclaimed_in_error(&receipt, &checkout.lines));
+        if is_in_doubt || self.inheritance.is_unproven(id) || self.reclaim_frozen_lines(id) {
+            return Some(HandOverOutcome::NotNow);
+        }
+        let Some(checkout) = self.checkouts.get_mut(id) else {
+            // Not in the table, and `has_ended_here` is true.
+            return Some(HandOverOutcome::Ended);
+        };
+        match checkout.state {
+            CheckoutState::Ended => return Some(HandOverOutcome::Ended),
+            CheckoutState::Departing => return self.join_hand_over(id, to, ticket),
+            CheckoutState::Running => {}
+        }
+        checkout.state = CheckoutState::Departing;
+        let lines = to_allocation_lines(&checkout.lines);
+        let tag = checkout.origin.tag;
+        // The other node may count the call before this one learns that it has moved.
+        self.stop_counting(now.steady, id, CheckoutUsage::HeldBack);
+        let departing =
+            PendingHandOver { to, tickets: vec![ticket], receipt, requested_at: now.steady };
+        self.outgoing_moves.departing.insert(id, departing);
+        self.operations.push(AllocationAction::HandOver { checkout: id, to, lines, tag });
+        None
+    }
+
+    /// Gets back the lines of a running checkout that were frozen while this node was isolated, and
+    /// returns whether there are any. The ledger hands over only live lines, and lets no other node
+    /// reclaim a checkout that has one. So without this, the call could move nowhere.
+    fn reclaim_frozen_lines(&mut self, id: CheckoutId) -> bool {
+        let running =
+            self.checkouts.get(id).filter(|record| record.state == CheckoutState::Running);
+        let Some(checkout) = running else { return false };
+        let Some(frozen) = self.missing_lines(GrantingRight::Leased, id) else { return false };
+        // A move reclaims them anyway.
+        if self.moves.get(id).is_none() {
+            let lines = to_allocation_lines(&frozen);
+            let tag = checkout.origin.tag;
+            self.operations.push(AllocationAction::Reclaim { checkout: id, lines, tag });
+        }
+        true
+    }
+
+    /// Handles a request for a checkout that is already departing. If the same node retries its
+    /// request, it waits for the same answer.
+    fn join_hand_over(
+        &mut self,
+        id: CheckoutId,
+        to: NodeId,
+        ticket: ResponseTicket,
+    ) -> Option<HandOverOutcome> {
+        match self.outgoing_moves.departing.get_mut(&id) {
+            Some(departing) if departing.to == to => {
+                departing.tickets.push(ticket);
+                None
+            }
+            Some(_) | None => Some(HandOverOutcome::NotNow),
+        }
+    }
+
+    /// Handles the ledger's response to a hand-over.
+    pub(crate) fn on_hand_over_outcome(
+        &mut self,
+        now: Now,
+        id: CheckoutId,
+        outcome: &ActionOutcome,
+    ) {
+        let has_moved = *outcome == ActionOutcome::Done;
+        let answer = if has_moved { HandOverOutcome::Moved } else { HandOverOutcome::NotNow };
+        let hand_over = self.outgoing_moves.departing.remove(&id);
+        for &ticket in hand_over.iter().flat_map(|hand_over| &hand_over.tickets) {
+            self.answer(ticket, GrantorResponse::HandOver(answer));
+        }
+        let Some(checkout) = self.checkouts.get_mut(id) else { return };
+        // In both cases, the checkout is no longer departing. If the ledger refused the move, it
+        // keeps running here. Otherwise it is ended and removed below.
+        checkout.state = CheckoutState::Running;
+        if !has_moved {
+            self.start_counting(now.steady, id);
+            return;
+        }
+        // This grantor bills the time until the other node asked for the checkout. That node bills
+        // the time after that.
+        if let Some(PendingHandOver { receipt, requested_at, .. }) = hand_over {
+            let lines = checkout.lines.clone();
+            let renewed_at = checkout.renewed_at;
+            self.count_time(&receipt, &lines, renewed_at, requested_at);
+        }
+        self.meter.time_before_move.remove(&id);
+        self.stale_copies.forget_grant(id);
+        self.counters.handed_over += 1;
+        let forget_at = self.catalog.old_receipts_expired_at(now.steady);
+        // The ledger keeps a *forwarding record* whenever a checkout's units move, so that old
+        // receipts still lead to them. Suppose this checkout came from another node, and its units
+        // were then merged into this node's own. That left a record, whose deletion is already
+        // scheduled. Records are deleted by checkout id, so the new record of this hand-over would
+        // be deleted too early. So cancel that deletion. Both records are deleted at `forget_at`.
+        self.merges.merged.remove(id);
+        self.review_permits_of(now.steady, id);
+        if let Some(lines) = self.checkouts.end(id, now.steady) {
+            lines.iter().for_each(|line| self.balances.remove_moved(line));
+            self.checkouts.remove_ended(id);
+        }
+        self.outgoing_moves.departed.insert(id, forget_at);
+    }
+
+    /// Whether a checkout that is not in the checkout table has ended here: this grantor granted it
+    /// in its current epoch and has not handed it over.
+    pub(crate) fn has_ended_here(&self, receipt: &Receipt) -> bool {
+        self.is_from_current_epoch(receipt)
+            && !self.outgoing_moves.departed.contains(receipt.checkout)
+    }
+
+    /// Whether this grantor issued the receipt, in its current epoch.
+    pub(crate) fn is_from_current_epoch(&self, receipt: &Receipt) -> bool {
+        receipt.node == self.config.node && Some(receipt.epoch) == self.lease.epoch()
+    }
+}
+
+/// Converts the lines of a receipt (one for each block of units) to the form that ledger actions
+/// use, which has only the allocation and the number of units.
+pub(crate) fn to_allocation_lines(lines: &[ReceiptLine]) -> Vec<AllocationLine> {
+    lines
+        .iter()
+        .map(|line| AllocationLine { allocation: line.allocation, units: line.units })
+        .collect()
+}
+
+/// A set of checkout ids in which each entry has an expiry time.
+#[derive(Debug, Default)]
+pub(crate) struct ExpiringCheckoutSet {
+    /// When each checkout may be forgotten.
+    expires_at: BTreeMap<CheckoutId, Moment>,
+    /// The same checkouts, ordered by time. If the time differs from the one in `expires_at`, the
+    /// entry is stale: the checkout was inserted again or removed.
+    expiry_queue: VecDeque<(Moment, CheckoutId)>,
+}
+
+impl ExpiringCheckoutSet {
+    pub(crate) fn insert(&mut self, id: CheckoutId, forget_at: Moment) {
+        self.expires_at.insert(id, forget_at);
+        self.expiry_queue.push_back((forget_at, id));
+    }
+
+    pub(crate) fn remove(&mut self, id: CheckoutId) {
+        self.expires_at.remove(&id);
+    }
+
+    pub(crate) fn contains(&self, id: CheckoutId) -> bool {
+        self.expires_at.contains_key(&id)
+    }
+
+    /// When a checkout may be forgotten. `None`: it is not remembered.
+    pub(crate) fn expires_at(&self, id: CheckoutId) -> Option<Moment> {
+        self.expires_at.get(&id).copied()
+    }
+
+    pub(crate) fn unexpired(&self, now: Moment) -> impl Iterator<Item = CheckoutId> {
+        self.expires_at.iter().filter(move |(_, at)| now < **at).map(|(id, _)| *id)
+    }
+
+    /// Removes and returns up to `limit` expired checkouts.
+    pub(crate) fn take_expired(&mut self, now: Moment, limit: usize) -> Vec<CheckoutId> {
+        let mut expired = Vec::new();
+        while expired.len() < limit
+            && let Some((at, id)) = self.expiry_queue.front().copied()
+            && at <= now
+        {
+            self.expiry_queue.pop_front();
+            if self.expires_at.get(&id) == Some(&at) {
+                self.expires_at.remove(&id);
+                expired.push(id);
+            }
+        }
+        expired
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.expires_at.clear();
+        self.expiry_queue.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A second departure counts anew. Regression: a checkout left, came back and left again. The
+    /// grantor forgot it when the receipts of the first departure had expired. The engine still
+    /// held a receipt from the second stay, and was told that its running call had ended.
+    #[test]
+    fn a_checkout_that_left_twice_is_remembered_from_its_second_departure() {
+        let [twice, once] = [1, 2].map(|byte| CheckoutId([byte; 16]));
+        let mut departed = ExpiringCheckoutSet::default();
+        departed.insert(twice, Moment(1_000));
+        departed.insert(once, Moment(1_500));
+        departed.insert(twice, Moment(2_000));
+        assert_eq!(departed.take_expired(Moment(1_999), 10), [once]);
+        assert!(departed.contains(twice) && !departed.contains(once));
+        assert_eq!(departed.take_expired(Moment(2_000), 0), []);
+        assert_eq!(departed.take_expired(Moment(2_000), 10), [twice]);
+        assert!(!departed.contains(twice));
+    }
+}

@@ -1,0 +1,229 @@
+//! The fallback for a checkout that fails over to this node while its own license units are
+//! unavailable, for example because the node that granted it is unreachable but still has a lease.
+//! The checkout then gets free units of this node as a *substitute*.
+//!
+//! `incoming_moves.rs` tracks such a checkout as a *move*, and calls this file when neither the
+//! ledger (the replicated record of which node holds which units) nor the old node can transfer the
+//! units. The move then waits in the wait queue, ahead of requests for new checkouts.
+//!
+//! Until the checkout has expired at its old node, that node holds its old units back. That takes
+//! more units, but no unit is granted twice. At a busy node, new callers would lack those units.
+//! So a call first waits there for its own, which it gets when the old node's lease ends.
+//!
+//! The engine's *receipt*, its proof of the checkout, lists the old units. It has one *line* for
+//! each *allocation* (a block of units that one node holds) that the checkout uses.
+
+use std::collections::BTreeMap;
+
+use leasehold_ledger::command::ActionOutcome;
+use leasehold_ledger::id::{AllocationId, CheckoutId, FeatureId, PoolId, TenantId};
+use leasehold_ledger::time::{Moment, Now};
+use leasehold_messages::{Denial, DenialKind, FeatureUnits};
+
+use crate::Grantor;
+use crate::calls::checkout_moves::{MovePhase, SourceNode, SubstituteUnits};
+use crate::queue::wait_queue::{Waiter, WaiterKind};
+use crate::receipt::{ReceiptLine, ReceiptLines};
+use crate::tenants::reserved_parts::PoolReach;
+
+/// Long enough for an engine to ask the other nodes and come back.
+const WITHHELD_MEMORY_MS: u64 = 5_000;
+
+impl Grantor {
+    /// Makes a move wait for free units of this node, which replace all its lines.
+    pub(crate) fn start_substitution(&mut self, id: CheckoutId, source: Option<SourceNode>) {
+        let Some(checkout_move) = self.moves.get(id) else { return };
+        let lines = checkout_move.receipt.lines.to_vec();
+        self.substitute_lines(id, source, &lines, Vec::new());
+    }
+
+    /// Makes a move wait for free units that replace its `withheld` lines. The ledger withholds
+    /// their units because an unreachable node may still be granting them. The units of the other
+    /// lines are *reclaimed* (transferred here by the ledger) afterwards.
+    pub(crate) fn substitute_withheld_lines(&mut self, id: CheckoutId, withheld: &[AllocationId]) {
+        let Some(checkout_move) = self.moves.get(id) else { return };
+        let lines = checkout_move.receipt.lines.iter().copied();
+        let (lines, reclaimable): (Vec<_>, Vec<_>) =
+            lines.partition(|line| withheld.contains(&line.allocation));
+        self.substitute_lines(id, None, &lines, reclaimable);
+    }
+
+    /// Remembers the outcome of a reclaim for the next attempt, even if its move has timed out.
+    pub(crate) fn note_whether_withheld(
+        &mut self,
+        now: Now,
+        id: CheckoutId,
+        outcome: &ActionOutcome,
+    ) {
+        // Remove up to two expired entries for each new one, so that the set shrinks over time.
+        self.moves.withheld.take_expired(now.steady, 2);
+        if matches!(outcome, ActionOutcome::Withheld { .. }) {
+            self.moves.withheld.insert(id, now.steady + WITHHELD_MEMORY_MS);
+        } else {
+            self.moves.withheld.remove(id);
+        }
+    }
+
+    /// Gives free units at once to a call whose own were just withheld for an autonomy. If commits are
+    /// slow, another reclaim would use up the attempt, and the free units would follow the engine's
+    /// retries from node to node without meeting one.
+    pub(crate) fn try_known_substitution(&mut self, now: Now, id: CheckoutId) {
+        let Some(checkout_move) = self.moves.get(id) else { return };
+        let is_withheld = self.moves.withheld.expires_at(id).is_some_and(|at| now.steady < at)
+            && checkout_move.receipt.lines.iter().all(|line| self.catalog.has_autonomy(line.pool));
+        // No new leader would free unlimited units.
+        let is_withheld = is_withheld
+            || (self.catalog.are_unlimited(&checkout_move.receipt.lines)
+                && !self.lease.has_leader(now.steady, self.catalog.timings()));
+        if !is_withheld || checkout_move.has_call_ended || self.outgoing_moves.departed.contains(id)
+        {
+            return;
+        }
+        self.start_substitution(id, None);
+        self.serve_queue(now);
+        // If no unit was free, the move is still there, and its own units may be available by now.
+        self.moves.set_phase(id, MovePhase::ReclaimPending);
+    }
+
+    /// Queues a move for free units of the same features as `lines`. `source`: the node that may
+    /// still have the checkout. `reclaimable`: the checkout's other lines.
+    fn substitute_lines(
+        &mut self,
+        id: CheckoutId,
+        source: Option<SourceNode>,
+        lines: &[ReceiptLine],
+        reclaimable: Vec<ReceiptLine>,
+    ) {
+        if let Some(source) = source
+            && self.should_wait_for_own_units(id)
+        {
+            return self.moves.set_phase(id, MovePhase::HandingOver(source));
+        }
+        if self.moves.get(id).is_some_and(|checkout_move| checkout_move.has_call_ended) {
+            return self.abort_move(id, &DenialKind::ReceiptExpired.into());
+        }
+        if self.outgoing_moves.departed.contains(id) && self.autonomy.isolation.is_none() {
+            // The checkout ran here on some allocation A, and recently moved to node X. So the
+            // ledger redirects this checkout from A to X. The substitute units might come from A
+            // again, and the ledger would then wrongly redirect the new receipt to X, too.
+            // That could only cost the call, so a node takes the risk if X may be dead and no leader can help.
+            self.abort_move(id, &DenialKind::NotReady.into());
+            return;
+        }
+        let mut units: BTreeMap<FeatureId, u64> = BTreeMap::new();
+        for line in lines {
+            // Look up the line's feature among the license sets of all sites, because the line's
+            // set may be only for another site. That is no reason for a denial: the checkout may
+            // continue at that site, or here once the ledger has moved its units.
+            let Some(spec) = self.catalog.spec(line.pool) else {
+                self.abort_move(id, &DenialKind::NotReady.into());
+                return;
+            };
+            *units.entry(spec.feature.clone()).or_default() += line.units.get();
+        }
+        let lines = units.into_iter().map(|(feature, units)| FeatureUnits { feature, units });
+        let lines: Vec<FeatureUnits> = lines.collect();
+        let Some(checkout_move) = self.moves.get(id) else { return };
+        let tenant = self.tenant_of(checkout_move.receipt.client, checkout_move.receipt.tag);
+        // With a `source`, the call gets its own units when that node responds or its lease ends.
+        let may_borrow = source.is_none() || checkout_move.is_urgent;
+        let reach = if may_borrow { PoolReach::Borrowing } else { PoolReach::OwnAndShared };
+        // A receipt does not state the engine's build date, so it is not checked.
+        let scope = self.pool_scope(&lines, None, tenant, reach);
+        let substitute = SubstituteUnits { lines, scope };
+        self.enqueue_substitute(&substitute);
+        self.moves
+            .set_phase(id, MovePhase::AwaitingSubstitute { substitute, from: source, reclaimable });
+    }
+
+    /// Whether a move goes without a substitute for now, although its old node does not respond.
+    fn should_wait_for_own_units(&self, id: CheckoutId) -> bool {
+        let Some(checkout_move) = self.moves.get(id) else { return false };
+        let lines = &checkout_move.receipt.lines;
+        // Units with an autonomy stay with their node when its lease ends.
+        let come_in_time = !checkout_move.is_urgent
+            && !lines.iter().any(|line| self.catalog.has_autonomy(line.pool));
+        let tenant = checkout_move.receipt.tag.tenant;
+        checkout_move.has_call_ended
+            || (come_in_time && lines.iter().any(|line| self.is_busy(tenant, line.pool)))
+    }
+
+    /// Whether this node uses more than half of an equal share of the pool, or of the tenant's cap.
+    fn is_busy(&self, tenant: TenantId, pool: PoolId) -> bool {
+        let is_pool_busy = self.catalog.spec(pool).is_some_and(|spec| {
+            self.activity.in_use(pool.whole()) > self.idle_limit(spec.entitled)
+        });
+        is_pool_busy || self.is_cap_busy(tenant, pool)
+    }
+
+    /// Makes sure that the wait queue has an entry for these substitute units. This node requests
+    /// them from the leader at once or, if they were scarce recently, with the next regular poll.
+    fn enqueue_substitute(&mut self, substitute: &SubstituteUnits) {
+        let Some(waiter) = self.queue.substitute_waiter(substitute) else {
+            self.queue.push(Waiter {
+                kind: WaiterKind::Substitute,
+                lines: substitute.lines.clone(),
+                scope: substitute.scope,
+                tickets: Vec::new(),
+                // The leader prefers the longest wait. So a wait since time 0 gives this entry
+                // priority over new checkouts at other nodes, too.
+                waiting_since: Moment::default(),
+                // The entry never times out, because each move has its own deadline.
+                deadline: Moment(u64::MAX),
+                is_no_wait: false,
+                reported_in: None,
+            });
+            return;
+        };
+        let is_scarce = |line: &FeatureUnits| {
+            self.operations.is_scarce(&self.pools_for(&line.feature, substitute.scope))
+        };
+        if !substitute.lines.iter().any(is_scarce) {
+            self.queue.mark_unreported(waiter);
+        }
+    }
+
+    /// Removes the queue entries for substitute units that no move waits for any longer.
+    pub(crate) fn remove_abandoned_substitutes(&mut self) {
+        for substitute in self.moves.take_abandoned_substitutes() {
+            if let Some(waiter) = self.queue.substitute_waiter(&substitute) {
+                self.queue.remove(waiter);
+            }
+        }
+    }
+
+    /// Gives the granted `lines` to one of the moves that wait for these substitute units. The move
+    /// whose receipt expires first gets them.
+    pub(crate) fn complete_substitution(
+        &mut self,
+        now: Now,
+        substitute: &SubstituteUnits,
+        lines: ReceiptLines,
+    ) {
+        let Some(id) = self.moves.first_awaiting_substitute(substitute) else {
+            lines.iter().for_each(|line| self.release_line(now, line));
+            return;
+        };
+        self.counters.substituted += 1;
+        let reclaimable = match self.moves.get(id).map(|checkout_move| &checkout_move.phase) {
+            Some(MovePhase::AwaitingSubstitute { reclaimable, .. }) => reclaimable.clone(),
+            Some(_) | None => Vec::new(),
+        };
+        let source = self
+            .moves
+            .get(id)
+            .map(|checkout_move| SourceNode::from_receipt(&checkout_move.receipt));
+        if let Some(source) = source.filter(|source| self.moves.may_have_live_lease(*source)) {
+            self.record_stale_copy(now.steady, id, source.node);
+        }
+        let tag = self.moves.get(id).map(|checkout_move| checkout_move.receipt.tag);
+        self.record_moved_checkout(now, id, tag.unwrap_or_default(), lines.to_vec(), reclaimable);
+    }
+
+    /// Denies all moves that wait for these substitute units, because this node can't provide them.
+    pub(crate) fn abort_substitutions(&mut self, substitute: &SubstituteUnits, denial: &Denial) {
+        while let Some(id) = self.moves.first_awaiting_substitute(substitute) {
+            self.abort_move(id, denial);
+        }
+    }
+}

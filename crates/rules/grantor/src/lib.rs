@@ -1,0 +1,442 @@
+//! The grantor: the state machine on each node that grants license units to engines (the programs
+//! that need licenses). It works in memory and does no I/O.
+//!
+//! The *ledger*, a Raft-replicated record, says how many units each node holds. These holdings are
+//! *allocations*, and the *allocator* on the leader decides them. The leader's responses carry a
+//! *view*, which lists this node's allocations. The grantor grants out of these without a round
+//! trip to the leader. A grant is a *checkout*. The engine renews it and checks it in by presenting
+//! a token, the *receipt*, at any node.
+//!
+//! Units are counted by *pool*: one feature of one license set. The *catalog* is the cluster-wide
+//! configuration: pools, license sets, timings and the keys that authenticate receipts.
+//!
+//! A grantor grants units only while its node lease is valid, measured from when it *sent* the
+//! newest acknowledged heartbeat. If the node is isolated, it may grant units that have an
+//! *autonomy* (a grace period for partitions) for longer. It grants only units that a view lists,
+//! never units that it expects to get. No checkout goes to disk: after a restart, it learns of
+//! running checkouts when engines present their receipts again.
+//!
+//! | module | decides |
+//! |---|---|
+//! | `calls::engine_requests` | how a checkout request or a renewal is answered |
+//! | `calls::check_in` | how a check-in ends a checkout |
+//! | `calls::granting` | who gets which units, and when a checkout ends |
+//! | `calls::pool_switch` | when a running checkout changes to another license set |
+//! | `calls::{incoming_moves, checkout_moves}` | how a checkout of another node continues here |
+//! | `calls::substitution` | how such a checkout gets free units if its own are unavailable |
+//! | `calls::claims` | when the end of another node's call frees its units at once |
+//! | `calls::hand_over` | which checkouts leave for other nodes |
+//! | `calls::merging` | when the units of a checkout that moved here join the node's own |
+//! | `queue::{wait_queue, denial}` | which request is next; when and why one is denied |
+//! | `queue::lapsed_calls` | when calls that an outage has left without a license go first |
+//! | `observer`, `engines`, `calls::holders`, `dry_run` | what operators see of calls |
+//! | `start_check` | which features an engine is told that it may use |
+//! | `lease::{renewal, local_lease}` | when the lease is opened and renewed, and when it ends |
+//! | `lease::granting_right` | which units may be granted at this moment |
+//! | `lease::freshness` | whether the catalog is recent enough for a final denial |
+//! | `lease::catalog`, `units::pool_directory` | which pools serve this site; which timings apply |
+//! | `units::headroom` | how many free units to keep, and which to return |
+//! | `units::{operations, operation_queue}` | what to request from the allocator |
+//! | `tenants` | whose call it is; caps, reservations and evictions |
+//! | `unlimited` | what is granted without any leader, and after a restart |
+//! | `metering` | what usage is counted, and which check-ins are duplicates |
+//!
+//! Methods take the current time and queue [`GrantorEffect`]s, which the caller collects with
+//! [`Grantor::take_effects`]. The caller must call [`Grantor::on_tick`] no later than
+//! [`Grantor::next_wake`].
+
+pub mod activity;
+mod calls;
+mod dry_run;
+mod engines;
+mod invariant;
+mod lease;
+pub mod message;
+mod metering;
+mod observer;
+mod queue;
+pub mod receipt;
+mod start_check;
+mod status;
+mod tenants;
+#[cfg(test)]
+mod tests;
+mod units;
+mod unlimited;
+
+use std::collections::VecDeque;
+
+use calls::check_in::{CheckinLog, ForwardCheckinOutcome};
+use calls::checkout_moves::CheckoutMoves;
+use calls::checkout_table::{CheckoutOrigin, CheckoutTable};
+use calls::hand_over::OutgoingMoves;
+use calls::merging::MergeSchedule;
+use calls::stale_copies::StaleCopies;
+use engines::EngineTable;
+use lease::catalog::CatalogCache;
+use lease::renewal::LeaseRenewer;
+use lease::wall_clock::ClockJumpDetector;
+use leasehold_ledger::Catalog;
+use leasehold_ledger::id::{CheckoutId, NodeId, SiteName};
+use leasehold_ledger::time::{Moment, Now};
+use leasehold_ledger::usage::peaks::PeakTracker;
+use leasehold_messages::activity::RecentCalls;
+use leasehold_messages::{
+    Denial, DenialKind, PeerRequest, PeerRequestKey, PeerResponse, ResponseTicket,
+};
+use message::{GrantorEffect, GrantorResponse};
+use metering::{CheckinDeduplicator, UsageMeter};
+use queue::lapsed_calls::LapsedCalls;
+use queue::wait_queue::WaitQueue;
+use tenants::ledger_clock::LedgerClock;
+use tenants::permit_queue::PermitQueue;
+use tenants::permits::PermitAccount;
+use tenants::recent_requests::RecentRequests;
+use tenants::tenant_units::TenantUnits;
+use units::headroom::HeadroomState;
+use units::operation_queue::OperationQueue;
+use units::pool_balance::PoolBalances;
+
+use crate::activity::{ActivityLog, DenialRepeats};
+use crate::receipt::{Receipt, ReceiptKey, ReceiptLines};
+use crate::unlimited::inheritance::Inheritance;
+use crate::unlimited::isolation::AutonomyState;
+use crate::unlimited::record::RecordWriter;
+
+pub use calls::holders::{CheckoutPage, RunningCheckout};
+pub use dry_run::{DryRun, DryRunVerdict, SetDryRun, SetUnavailableReason};
+pub use engines::{Bearer, EngineKey, EngineProcess, EngineSlot};
+pub use invariant::GrantorInvariantError;
+pub use observer::ReportedFailure;
+pub use start_check::{NodeOffer, SiteFeatures};
+pub use status::{FeatureCounters, GrantorCounters, GrantorStatus};
+pub use tenants::recent_requests::RecentRequest;
+pub use unlimited::isolation::{Isolation, LocalDecisions};
+pub use unlimited::record::{AutonomyRecord, PlannedStop};
+
+/// How long a peak of units in use is remembered. This is longer than the time between two
+/// heartbeats, and between two published states of the grantor, so neither misses a peak.
+const PEAKS_WINDOW_MS: u64 = 2_000;
+
+/// The node that a grantor belongs to, and its limits.
+#[derive(Clone, Debug)]
+pub struct GrantorConfig {
+    pub node: NodeId,
+    pub site: SiteName,
+    /// The most units that one client may hold and wait for at this node, all features together.
+    /// `None`: no limit.
+    pub max_units_per_client: Option<u64>,
+}
+
+/// The state of a node's grantor. Code outside a component's own file changes that component only
+/// through its methods, except for the counters. [`Grantor::check_invariants`] checks the
+/// invariants.
+#[derive(Debug)]
+pub struct Grantor {
+    config: GrantorConfig,
+    /// The cluster's pools, license sets, timings and receipt keys.
+    catalog: CatalogCache,
+    lease: LeaseRenewer,
+    record: RecordWriter,
+    inheritance: Inheritance,
+    autonomy: AutonomyState,
+    /// The units that this node holds, and how many of them are in use.
+    balances: PoolBalances,
+    checkouts: CheckoutTable,
+    /// The checkout table of the previous lease, until [`Grantor::take_discarded`] takes it.
+    discarded_checkouts: Option<CheckoutTable>,
+    queue: WaitQueue,
+    lapsed_calls: LapsedCalls,
+    permits: PermitAccount,
+    permit_queue: PermitQueue,
+    /// For operators. Unlike the counts for caps, it has no units that are only held back.
+    tenants_in_use: TenantUnits,
+    ledger_clock: LedgerClock,
+    engines: EngineTable,
+    activity: ActivityLog,
+    recent_calls: RecentCalls,
+    recent_requests: RecentRequests,
+    denial_repeats: DenialRepeats,
+    stale_copies: StaleCopies,
+    /// Checkouts that are moving here from other nodes, because their engines have switched nodes.
+    moves: CheckoutMoves,
+    outgoing_moves: OutgoingMoves,
+    /// When the units of checkouts that moved here join this node's own allocations.
+    merges: MergeSchedule,
+    /// Which free units to keep for future requests, and which to return.
+    headroom: HeadroomState,
+    peaks: PeakTracker,
+    /// Operations (batched requests to the allocator), queued and in flight.
+    operations: OperationQueue,
+    counters: GrantorCounters,
+    checkin_deduplicator: CheckinDeduplicator,
+    checkin_log: CheckinLog,
+    meter: UsageMeter,
+    wall_clock: ClockJumpDetector,
+    is_draining: bool,
+    /// Whether the ledger has reached the format level of claims.
+    has_claims: bool,
+    effects: VecDeque<GrantorEffect>,
+}
+
+impl Grantor {
+    #[must_use]
+    pub fn new(config: GrantorConfig) -> Self {
+        Self {
+            config,
+            catalog: CatalogCache::default(),
+            lease: LeaseRenewer::default(),
+            record: RecordWriter::default(),
+            inheritance: Inheritance::default(),
+            autonomy: AutonomyState::default(),
+            balances: PoolBalances::default(),
+            checkouts: CheckoutTable::default(),
+            discarded_checkouts: None,
+            queue: WaitQueue::default(),
+            lapsed_calls: LapsedCalls::default(),
+            permits: PermitAccount::default(),
+            permit_queue: PermitQueue::default(),
+            tenants_in_use: TenantUnits::default(),
+            ledger_clock: LedgerClock::default(),
+            engines: EngineTable::default(),
+            activity: ActivityLog::default(),
+            recent_calls: RecentCalls::default(),
+            recent_requests: RecentRequests::default(),
+            denial_repeats: DenialRepeats::default(),
+            stale_copies: StaleCopies::default(),
+            moves: CheckoutMoves::default(),
+            outgoing_moves: OutgoingMoves::default(),
+            merges: MergeSchedule::default(),
+            headroom: HeadroomState::default(),
+            peaks: PeakTracker::new(PEAKS_WINDOW_MS),
+            operations: OperationQueue::default(),
+            counters: GrantorCounters::default(),
+            checkin_deduplicator: CheckinDeduplicator::default(),
+            checkin_log: CheckinLog::default(),
+            meter: UsageMeter::default(),
+            wall_clock: ClockJumpDetector::default(),
+            is_draining: false,
+            has_claims: false,
+            effects: VecDeque::new(),
+        }
+    }
+
+    /// The effects to perform, in this order.
+    pub fn take_effects(&mut self) -> VecDeque<GrantorEffect> {
+        std::mem::take(&mut self.effects)
+    }
+
+    /// Like [`Grantor::take_effects`], but one effect at a time, so that the buffer is reused.
+    pub fn next_effect(&mut self) -> Option<GrantorEffect> {
+        self.effects.pop_front()
+    }
+
+    /// Takes the checkout table of an ended lease, if it was large. Freeing a million checkouts
+    /// takes tens of milliseconds, so the caller drops the table where that delays no engine.
+    pub fn take_discarded(&mut self) -> Option<impl Send + use<>> {
+        self.discarded_checkouts.take()
+    }
+
+    /// Applies a new catalog: the pools, license sets, timings and receipt keys of the cluster. A
+    /// catalog that is not newer than the current one is ignored.
+    pub fn on_catalog(&mut self, now: Now, catalog: Catalog) {
+        if catalog.version <= self.catalog.version() {
+            return;
+        }
+        self.register_feature_counters(&catalog);
+        self.meter.assign_to_features(&self.catalog);
+        let had_policy = !self.catalog.policy().is_empty();
+        let is_new_policy = catalog.policy.revision() != self.catalog.policy().revision();
+        self.catalog.replace(now.steady, catalog, &self.config.site);
+        self.resume_if_possible(now);
+        self.save_record(now.steady);
+        if is_new_policy {
+            self.on_policy_changed(now, had_policy);
+        }
+        self.review_all_permits(now.steady);
+        // The next operation returns free units that this site may no longer grant.
+        self.headroom.schedule_idle_return();
+        self.operations.clear_results();
+        self.deny_unservable_waiters(now);
+        self.update_scopes_of_waiters(now);
+        // A new lease may have had to wait for this catalog: see `Grantor::on_open_response`.
+        self.lease.open_soon(now.steady);
+        self.on_tick(now);
+    }
+
+    /// The version of the current catalog. If the ledger has a newer one, the caller passes it to
+    /// [`Grantor::on_catalog`].
+    #[must_use]
+    pub fn catalog_version(&self) -> u64 {
+        self.catalog.version()
+    }
+
+    /// The ledger version of the last view that the grantor has applied. The next view needs to
+    /// list only later changes. 0: the grantor needs a complete view.
+    #[must_use]
+    pub fn synced_version(&self) -> u64 {
+        self.lease.synced_version
+    }
+
+    /// Stops granting new checkouts, and denies all requests in the queue. Running checkouts are
+    /// still renewed.
+    pub fn drain(&mut self, now: Now) {
+        self.is_draining = true;
+        self.deny_all_waiters(now, DenialKind::Draining);
+        self.on_tick(now);
+    }
+
+    /// When to call [`Grantor::on_tick`] next, at the latest.
+    #[must_use]
+    pub fn next_wake(&self) -> Moment {
+        // Only one operation may be in flight, and none before a heartbeat is acknowledged.
+        let may_send = self.operations.is_idle() && self.lease.grant_until().is_some();
+        let operation_at = self.operations.next_wake(may_send && self.queue.len() > 0);
+        let merge_at = if may_send { self.merges.next_wake() } else { None };
+        let return_at = if may_send { self.permits.next_wake() } else { None };
+        let expiry_at = self.checkouts.next_expiry_check();
+        let queue_at = self.queue.next_wake();
+        let permits_at = self.permit_queue.next_wake(may_send);
+        let move_at = self.moves.next_deadline();
+        [operation_at, merge_at, return_at, expiry_at, queue_at, permits_at, move_at]
+            .into_iter()
+            .chain([self.autonomy.next_review_at, self.inheritance.grace_ends_at()])
+            .flatten()
+            .fold(self.lease.next_wake(), Moment::min)
+    }
+
+    /// Whether [`Grantor::on_tick`] has checkouts to check for expiry. Each tick checks only a
+    /// bounded batch.
+    #[must_use]
+    pub fn has_due_checkouts(&self, now: Now) -> bool {
+        self.checkouts.next_expiry_check().is_some_and(|at| at <= now.steady)
+    }
+
+    /// Does everything that is due: ends checkouts, serves and denies waiting requests, renews the
+    /// lease, and sends the next operation to the allocator.
+    pub fn on_tick(&mut self, now: Now) {
+        self.review_isolation(now);
+        self.end_grace_period_if_due(now);
+        self.review_local_caps(now.steady);
+        self.peaks.rotate_windows(now.steady);
+        self.observe_standing(now);
+        self.expire_checkouts(now);
+        // Checkouts that have switched to other units kept their old ones until the old receipts
+        // expired.
+        self.release_superseded_lines(now);
+        self.release_replaced_lines(now);
+        // Units that the steps above released go to waiting requests.
+        self.serve_queue(now);
+        self.time_out_waiters(now);
+        self.time_out_permit_waiters(now);
+        self.time_out_moves(now);
+        self.remove_abandoned_substitutes();
+        self.open_or_renew_lease(now);
+        if self.permit_queue.needs_serving() {
+            // The steps above may have freed permits.
+            self.serve_queue(now);
+        }
+        self.send_next_operation(now);
+    }
+
+    /// Handles the response to a [`PeerRequest`]. A response of the wrong kind is treated like a
+    /// missing one.
+    pub fn on_peer_response(
+        &mut self,
+        now: Now,
+        request_key: PeerRequestKey,
+        response: PeerResponse,
+    ) {
+        match (request_key, response) {
+            (PeerRequestKey::OpenLease, PeerResponse::OpenLease(payload)) => {
+                self.on_open_response(now, Some(payload))
+            }
+            (PeerRequestKey::OpenLease, _) => self.on_open_response(now, None),
+            (PeerRequestKey::Heartbeat { epoch, seq }, PeerResponse::Heartbeat(payload)) => {
+                self.on_heartbeat_response(now, epoch, seq, Some(payload));
+            }
+            (PeerRequestKey::Heartbeat { epoch, seq }, _) => {
+                self.on_heartbeat_response(now, epoch, seq, None)
+            }
+            (PeerRequestKey::Operate { epoch, number }, PeerResponse::Operated(payload)) => {
+                self.on_operation_response(now, epoch, number, Some(payload));
+            }
+            (PeerRequestKey::Operate { epoch, number }, _) => {
+                self.on_operation_response(now, epoch, number, None)
+            }
+            (PeerRequestKey::HandOver(checkout), PeerResponse::HandOver(payload)) => {
+                self.on_hand_over_response(now, checkout, Some(payload));
+            }
+            (PeerRequestKey::HandOver(checkout), _) => {
+                self.on_hand_over_response(now, checkout, None)
+            }
+            (PeerRequestKey::ForwardCheckin(checkout), PeerResponse::ForwardCheckin(has_ended)) => {
+                let outcome = if has_ended {
+                    ForwardCheckinOutcome::Ended
+                } else {
+                    ForwardCheckinOutcome::NotEnded
+                };
+                self.on_forward_checkin_response(now, checkout, outcome);
+            }
+            (PeerRequestKey::ForwardCheckin(checkout), _) => {
+                self.on_forward_checkin_response(now, checkout, ForwardCheckinOutcome::NoResponse)
+            }
+        }
+    }
+
+    fn send_peer_request(&mut self, request: PeerRequest) {
+        self.effects.push_back(GrantorEffect::SendRequest(request));
+    }
+
+    fn answer(&mut self, ticket: ResponseTicket, answer: GrantorResponse) {
+        if let GrantorResponse::Denied(denial) = &answer {
+            self.count_denial(denial);
+        }
+        self.effects.push_back(GrantorEffect::Answer { ticket, answer });
+    }
+
+    fn deny(&mut self, ticket: ResponseTicket, denial: impl Into<Denial>) {
+        self.answer(ticket, GrantorResponse::Denied(denial.into()));
+    }
+
+    /// Builds and authenticates the receipt of a checkout. `lines` are the checkout's units, by
+    /// pool. It uses the key that was the newest at `issued_at`, so that a retried request gets the
+    /// same bytes.
+    fn seal_receipt(
+        &self,
+        checkout: CheckoutId,
+        issued_at: Moment,
+        origin: &CheckoutOrigin,
+        lines: &ReceiptLines,
+    ) -> Vec<u8> {
+        self.seal_receipt_with_key(
+            self.catalog.receipt_keys.key_at(issued_at),
+            checkout,
+            issued_at,
+            origin,
+            lines,
+        )
+    }
+
+    /// Builds a receipt and authenticates it with this key.
+    fn seal_receipt_with_key(
+        &self,
+        key: Option<&ReceiptKey>,
+        checkout: CheckoutId,
+        issued_at: Moment,
+        origin: &CheckoutOrigin,
+        lines: &ReceiptLines,
+    ) -> Vec<u8> {
+        let receipt = Receipt {
+            checkout,
+            node: self.config.node,
+            epoch: self.receipt_epoch(),
+            issued_ms: issued_at.0,
+            client: origin.client,
+            tag: origin.tag,
+            lines: lines.clone(),
+        };
+        // There always is a key, because a grantor grants nothing before its first catalog.
+        key.map(|key| receipt.seal(key)).unwrap_or_default()
+    }
+}

@@ -1,0 +1,510 @@
+//! What the grantor writes into its [activity log](leasehold_messages::activity): the units that calls use, and
+//! the calls that licensing has failed. Nothing here decides who gets a license.
+//!
+//! Units are *in use* while a call may use them at this node. The grantor holds more than that back
+//! for safety: the old units of a call that has switched sets or nodes, and those of a checkout
+//! that has expired on the engine's clock but not yet on this one.
+
+use core::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use leasehold_ledger::id::{CheckoutId, FeatureId, NodeId, ProcessId, RequestId, TenantId};
+use leasehold_ledger::time::{Moment, Now};
+use leasehold_messages::activity::{
+    Activity, ActivityPage, ActivityRequest, CallFailure, CallKey, CallOutcome, CallRecord,
+    Evidence, LeftCall, MovedCall, NodeStanding, SURPLUS_GRANT_MS, StaleCopy,
+};
+use leasehold_messages::{Denial, DenialKind, FeatureUnits};
+use leasehold_types::limits::FEATURES_PER_CHECKOUT_MAX;
+
+use crate::activity::Repeat;
+use crate::calls::checkout_table::{CheckoutOrigin, CheckoutState, CheckoutUsage};
+use crate::lease::granting_right::GrantingRight;
+use crate::receipt::{Receipt, ReceiptLine, ReceiptLines};
+use crate::{Bearer, EngineSlot, Grantor};
+
+/// If a tick is later than a heartbeat's interval plus this time, the process has stood still.
+const MAX_TICK_DELAY_MS: u64 = 2_000;
+/// A stop lists at most so many calls, because they become part of the recorder's checkpoint.
+const MAX_LEFT_CALLS: usize = 10_000;
+/// These versions of the SDK choose a new request id when they turn to another node.
+const SDKS_THAT_CHANGE_IDS: [&str; 2] = ["0.1.0", "0.2.0"];
+
+/// A failure that the grantor has not seen in a request of its own.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ReportedFailure {
+    /// The engine has given up a checkout. `reason` is the last denial, if there was one.
+    GaveUp { request: RequestId, lines: Vec<FeatureUnits>, reason: Option<DenialKind>, age_ms: u64 },
+    /// A license has lapsed, and the engine asks for a new one under the id `replacement`.
+    Lapsed { receipt: Vec<u8>, replacement: RequestId, reason: Option<DenialKind>, age_ms: u64 },
+    /// The node could not parse a checkout, and has denied it.
+    Malformed { request: RequestId },
+    /// The engine had more failures than it could keep.
+    Omitted,
+}
+
+impl Grantor {
+    /// Answers the leader's poll.
+    pub fn read_activity(
+        &mut self,
+        now: Now,
+        process: ProcessId,
+        mut request: ActivityRequest,
+    ) -> ActivityPage {
+        self.doubt_abandoned_calls(now.steady, &request.verdicts);
+        request.verdicts.drain(..).for_each(|call| self.recent_calls.add_verdict(call));
+        request.stale_copies.iter().for_each(|copy| self.mark_stale_copy(now.steady, *copy));
+        self.observe_standing(now);
+        let served_before_restart = self.autonomy.served_before_restart.clone();
+        ActivityPage { served_before_restart, ..self.activity.read(now.steady, process, &request) }
+    }
+
+    /// An engine without the SDK reports no failures. If it still runs while one of its checkouts expires at any
+    /// node, it may have missed the grant, or lost the license.
+    fn doubt_abandoned_calls(&mut self, now: Moment, verdicts: &[CallRecord]) {
+        let abandoned: BTreeSet<IpAddr> = verdicts
+            .iter()
+            .filter(|call| call.is_abandoned)
+            .filter_map(|call| call.address)
+            .collect();
+        // An engine that has crashed has been silent for two thirds of the TTL by now.
+        let alive_within_ms = self.catalog.timings().checkout_ttl_ms / 2;
+        if !abandoned.is_empty()
+            && self
+                .engines
+                .plain_addresses(now, alive_within_ms)
+                .any(|address| abandoned.contains(&address))
+        {
+            self.mark_counts_uncertain(now);
+        }
+    }
+
+    fn mark_counts_uncertain(&mut self, now: Moment) {
+        for failure in [CallFailure::Denied, CallFailure::LostLicense] {
+            self.activity.push(now, Activity::Uncertain(failure));
+        }
+    }
+
+    /// The last denied callers and lost calls that this node knows of.
+    #[must_use]
+    pub fn recent_calls(&self) -> Vec<Arc<CallRecord>> {
+        self.recent_calls.iter().cloned().collect()
+    }
+
+    pub fn record_failure(&mut self, now: Now, engine: EngineSlot, failure: ReportedFailure) {
+        match failure {
+            ReportedFailure::GaveUp { request, lines, reason, age_ms } => {
+                let call = self.new_call(now, CallFailure::Denied, request.into(), engine, lines);
+                let unix_ms = call.unix_ms.saturating_sub_unsigned(age_ms);
+                // A report names no tenant and no rule, but its denial does.
+                let denied =
+                    self.recent_calls.get(call.failure, call.key).map_or(&call, Arc::as_ref);
+                let CallRecord { tenant, rule, is_below_limit, .. } = *denied;
+                let call = CallRecord {
+                    reason,
+                    unix_ms,
+                    denial_count: 0,
+                    tenant,
+                    rule,
+                    is_below_limit,
+                    ..call
+                };
+                self.log_failure(now, call, Evidence::Reported { age_ms });
+            }
+            ReportedFailure::Lapsed { receipt, replacement, reason, age_ms } => {
+                self.activity
+                    .push(now.steady, Activity::Replacement { request: replacement.into() });
+                // Any client may name any receipt here, because that changes no checkout.
+                let Ok(receipt) = self.catalog.receipt_keys.open(&receipt) else { return };
+                let call = self.lost_call_of(now, engine, &receipt);
+                let unix_ms = call.unix_ms.saturating_sub_unsigned(age_ms);
+                let eviction = self.eviction_denial(now.steady, engine, &receipt);
+                let rule = eviction
+                    .filter(|denial| Some(denial.reason) == reason)
+                    .and_then(|denial| denial.rule);
+                let call = CallRecord { reason, unix_ms, rule, ..call };
+                self.log_failure(now, call, Evidence::Reported { age_ms });
+            }
+            ReportedFailure::Omitted => self.mark_counts_uncertain(now.steady),
+            ReportedFailure::Malformed { request } => {
+                self.record_denial(
+                    now,
+                    engine,
+                    request,
+                    Vec::new(),
+                    &DenialKind::BadRequest.into(),
+                );
+            }
+        }
+    }
+
+    pub(crate) fn observe_standing(&mut self, now: Now) {
+        let right = self.granting_right(now);
+        let has_right = !matches!(right, GrantingRight::Denied(_));
+        self.lapsed_calls.observe(now.steady, has_right);
+        let standing = NodeStanding {
+            is_serving: has_right && !self.is_draining && self.catalog.directory.grants_anything(),
+            is_leased: right == GrantingRight::Leased,
+        };
+        let expires_at = now.steady + self.catalog.timings().heartbeat_ms + MAX_TICK_DELAY_MS;
+        self.activity.confirm_standing(now.steady, standing, expires_at);
+    }
+
+    /// Tells the leader which calls outlive this process, so that its numbers stay exact.
+    pub(crate) fn observe_stop(&mut self, now: Now) {
+        let is_leased = self.granting_right(now) == GrantingRight::Leased;
+        let Some(epoch) = self.lease.epoch().filter(|_| is_leased && self.has_claims) else {
+            return;
+        };
+        let in_use = self.checkouts.iter().filter(|checkout| checkout.usage.is_in_use());
+        let calls = in_use.take(MAX_LEFT_CALLS + 1).map(|checkout| LeftCall {
+            key: checkout.id.into(),
+            tenant: checkout.origin.tag.tenant,
+            units: checkout
+                .lines
+                .iter()
+                .map(|line| (line.pool.whole(), line.units.get()))
+                .collect(),
+            left_ms: checkout.in_use_until().since(now.steady),
+        });
+        let calls = Some(Vec::from_iter(calls)).filter(|calls| calls.len() <= MAX_LEFT_CALLS);
+        self.activity.record_stop(now.steady, epoch, calls);
+    }
+
+    /// Logs a check-in if it concerns what other nodes count. `from` has issued the receipt.
+    pub(crate) fn observe_checkin(&mut self, now: Moment, id: CheckoutId, from: NodeId) {
+        let is_news = self.checkouts.get(id).is_none_or(|checkout| {
+            let has_waited = checkout.ttl_ms < self.catalog.ttl_ms();
+            has_waited && now.since(checkout.issued_at) <= SURPLUS_GRANT_MS
+        });
+        if is_news && self.has_claims {
+            self.activity.push(now, Activity::CheckedIn { checkout: id, from });
+        }
+    }
+
+    /// Logs that a moving checkout continues here. Its former node may have failed, so the bill for burst units also
+    /// needs to know since when the call has run.
+    pub(crate) fn observe_takeover(&mut self, now: Moment, checkout: CheckoutId) {
+        let Some(moved) = self.moves.get(checkout) else { return };
+        let from = moved.receipt.node;
+        self.activity.push(now, Activity::TakenOver { checkout, from });
+        if !self.catalog.directory.has_burst_sets() {
+            return;
+        }
+        let renewed_ago_ms = now.since(moved.started_at) + moved.age_ms;
+        let call_age_ms =
+            self.ledger_clock.read(now).and_then(|clock_ms| moved.receipt.tag.age_ms(clock_ms));
+        let call = MovedCall {
+            key: checkout.into(),
+            from,
+            units: moved
+                .receipt
+                .lines
+                .iter()
+                .map(|line| (line.pool.whole(), line.units.get()))
+                .collect(),
+            began_ago_ms: renewed_ago_ms.max(call_age_ms.unwrap_or(0)),
+            ended_ago_ms: if moved.has_call_ended {
+                renewed_ago_ms.saturating_sub(moved.uncounted_ms)
+            } else {
+                0
+            },
+        };
+        self.activity.push(now, Activity::RanElsewhere(Box::new(call)));
+    }
+
+    pub(crate) fn add_in_use(&mut self, now: Moment, tenant: TenantId, lines: &[ReceiptLine]) {
+        self.tenants_in_use.add(tenant, lines);
+        for line in lines {
+            let add = |units: u64| units.saturating_add(line.units.get());
+            let in_use = self.activity.change_in_use(now, line.pool.whole(), add);
+            self.peaks.record(now, line.pool.whole(), in_use);
+        }
+    }
+
+    pub(crate) fn subtract_in_use(&mut self, now: Moment, tenant: TenantId, lines: &[ReceiptLine]) {
+        self.tenants_in_use.subtract(tenant, lines);
+        for line in lines {
+            let subtract = |units: u64| units.saturating_sub(line.units.get());
+            self.activity.change_in_use(now, line.pool.whole(), subtract);
+        }
+    }
+
+    /// Counts a running checkout as in use, unless it is already.
+    pub(crate) fn start_counting(&mut self, now: Moment, id: CheckoutId) {
+        let Some(checkout) = self.checkouts.get_mut(id) else { return };
+        if !std::mem::replace(&mut checkout.usage, CheckoutUsage::InUse).is_in_use() {
+            let lines = checkout.lines.clone();
+            let tenant = checkout.origin.tag.tenant;
+            self.add_in_use(now, tenant, &lines);
+        }
+    }
+
+    /// From now on, the checkout's units are only held back, for this reason.
+    pub(crate) fn stop_counting(&mut self, now: Moment, id: CheckoutId, usage: CheckoutUsage) {
+        let Some(checkout) = self.checkouts.get_mut(id) else { return };
+        if std::mem::replace(&mut checkout.usage, usage).is_in_use() {
+            let lines = checkout.lines.clone();
+            let tenant = checkout.origin.tag.tenant;
+            self.subtract_in_use(now, tenant, &lines);
+        }
+        self.stale_copies.remove(id);
+    }
+
+    /// Gives a running checkout other units, which count in place of its old ones.
+    pub(crate) fn replace_counted_lines(
+        &mut self,
+        now: Moment,
+        id: CheckoutId,
+        lines: ReceiptLines,
+    ) {
+        self.stop_counting(now, id, CheckoutUsage::HeldBack);
+        // The old and the new lines may count toward different caps.
+        self.review_permits_of(now, id);
+        self.checkouts.replace_lines(id, lines);
+        self.review_permits_of(now, id);
+        self.start_counting(now, id);
+    }
+
+    /// Stops counting a checkout that has continued at another node. If the engine has renewed it here
+    /// since, it never got that node's answer, and the stale copy is there.
+    fn mark_stale_copy(&mut self, now: Moment, copy: StaleCopy) {
+        let StaleCopy { checkout: id, continued_at, ago_ms } = copy;
+        let checkout = self.checkouts.get(id).filter(|found| found.state == CheckoutState::Running);
+        let Some(checkout) = checkout else { return };
+        if self.stale_copies.grant_repeated_at(id).is_some_and(|at| now.since(at) <= ago_ms) {
+            return;
+        }
+        if now.since(checkout.renewed_at) > ago_ms {
+            self.stop_counting(now, id, CheckoutUsage::ContinuedElsewhere);
+            self.stale_copies.insert(id, continued_at);
+        } else {
+            self.record_stale_copy(now, id, continued_at);
+        }
+    }
+
+    /// Counts a checkout again whose engine has missed the grant, asked other nodes, and come back.
+    pub(crate) fn count_repeated_grant(&mut self, now: Moment, request: RequestId) {
+        let running = self
+            .checkouts
+            .by_request(request)
+            .filter(|found| found.state == CheckoutState::Running && now < found.in_use_until());
+        let Some(id) = running.map(|checkout| checkout.id) else { return };
+        self.stale_copies.repeat_grant(id, now);
+        if self.stale_copies.remove(id).is_some() {
+            self.start_counting(now, id);
+        }
+    }
+
+    /// Counts a checkout again, because its engine has renewed it. `receipt_node` is another node
+    /// that has served the engine in between.
+    pub(crate) fn count_renewed(
+        &mut self,
+        now: Moment,
+        id: CheckoutId,
+        receipt_node: Option<NodeId>,
+    ) {
+        self.start_counting(now, id);
+        if let Some(other) = self.stale_copies.remove(id).or(receipt_node) {
+            self.record_stale_copy(now, id, other);
+        }
+    }
+
+    pub(crate) fn record_stale_copy(&mut self, now: Moment, checkout: CheckoutId, at: NodeId) {
+        if at != self.config.node {
+            self.activity.push(now, Activity::Duplicated { checkout, at });
+        }
+    }
+
+    pub(crate) fn record_denial(
+        &mut self,
+        now: Now,
+        engine: EngineSlot,
+        request: RequestId,
+        lines: Vec<FeatureUnits>,
+        denial: &Denial,
+    ) {
+        let known_lines =
+            lines.iter().filter(|line| self.counters.features.contains_key(&line.feature));
+        self.lapsed_calls.on_denied(now.steady, request, known_lines, denial);
+        let sdk_version = self.engine(engine).map_or("", |process| process.sdk_version.as_str());
+        let changes_id =
+            SDKS_THAT_CHANGE_IDS.contains(&sdk_version) && denial.reason != DenialKind::Exhausted;
+        let evidence = if denial.retry_after_ms == 0 {
+            Evidence::Final
+        } else if changes_id && denial.reason.is_node_specific() {
+            Evidence::RetryableUnderNewId
+        } else {
+            Evidence::Retryable
+        };
+        // Requests without a valid id can't be told apart, so each stands for a caller.
+        let key = if request == RequestId::default() {
+            CheckoutId::new(self.lease.epoch().unwrap_or_default(), !self.activity.next_number())
+                .into()
+        } else {
+            request.into()
+        };
+        let call = CallRecord {
+            reason: Some(denial.reason),
+            feature: denial.feature.clone(),
+            units_in_use: denial.units_in_use,
+            units_frozen: denial.units_frozen,
+            units_entitled: denial.units_entitled,
+            tenant: denial.tenant,
+            rule: denial.rule,
+            is_below_limit: denial.rule.is_some()
+                && (denial.is_by_failure || self.is_all_reserved(denial)),
+            ..self.new_call(now, CallFailure::Denied, key, engine, lines)
+        };
+        if changes_id && !denial.reason.is_node_specific() && !call.is_intended() {
+            // The request may be one of many retries for a lapsed license.
+            self.activity.push(now.steady, Activity::Uncertain(CallFailure::Denied));
+        }
+        match self.denial_repeats.classify(now.steady, key, denial.reason) {
+            Repeat::First => return self.log_failure(now, call, evidence),
+            Repeat::Again { times } => {
+                self.activity.push(now.steady, Activity::DeniedAgain { request: key, times });
+            }
+            Repeat::Suppressed => {}
+        }
+        self.recent_calls.add_seen(&Arc::new(call));
+    }
+
+    /// Records a denied renewal, if it ends a running call.
+    pub(crate) fn record_denied_renewal(
+        &mut self,
+        now: Now,
+        engine: EngineSlot,
+        receipt_bytes: &[u8],
+        age_ms: u64,
+        reason: DenialKind,
+    ) {
+        // A younger receipt has expired only if its checkout was checked in, or is recorded already.
+        let is_too_late = reason == DenialKind::ReceiptExpired
+            && age_ms > self.catalog.promised().checkout_ttl_ms;
+        if reason != DenialKind::ReceiptInvalid && !is_too_late {
+            return;
+        }
+        let (call, evidence) = match self.catalog.receipt_keys.open(receipt_bytes) {
+            Ok(receipt) => (self.lost_call_of(now, engine, &receipt), Evidence::Final),
+            Err(_) => {
+                // A receipt ends with its MAC.
+                let key =
+                    CallKey::from_bytes(receipt_bytes.last_chunk().copied().unwrap_or_default());
+                (self.lost_call(now, key, engine, &[]), Evidence::Unconfirmed)
+            }
+        };
+        self.log_failure(now, CallRecord { reason: Some(reason), ..call }, evidence);
+    }
+
+    /// Records a renewal that an eviction denies. The leader joins it with the checkout's expiry.
+    pub(crate) fn record_eviction(
+        &mut self,
+        now: Now,
+        engine: EngineSlot,
+        receipt: &Receipt,
+        denial: &Denial,
+    ) {
+        let call = self.lost_call_of(now, engine, receipt);
+        let call = CallRecord { reason: Some(denial.reason), rule: denial.rule, ..call };
+        self.log_failure(now, call, Evidence::Final);
+    }
+
+    /// Records that a running checkout has expired.
+    pub(crate) fn record_expiry(&mut self, now: Now, id: CheckoutId) {
+        let Some(checkout) = self.checkouts.get(id) else { return };
+        debug_assert_eq!(checkout.state, CheckoutState::Running);
+        if checkout.usage == CheckoutUsage::ContinuedElsewhere {
+            return;
+        }
+        let CheckoutOrigin { client, engine, tag, .. } = checkout.origin;
+        if self.is_listed_as_evicted(id) {
+            return;
+        }
+        // Another node may have denied the renewal, and a new leader would not know that.
+        let rule =
+            self.eviction_rule(now.steady, id, Bearer { client, engine }, tag, &checkout.lines);
+        if rule.is_none() && !self.activity.is_leased_since(checkout.renewed_at) {
+            // Another node may have taken the call over, or this one has denied its check-in.
+            self.activity.push(now.steady, Activity::Uncertain(CallFailure::LostLicense));
+            return;
+        }
+        let evidence = Evidence::Unconfirmed;
+        let call = self.lost_call(now, id.into(), engine, &checkout.lines);
+        let call = CallRecord { tenant: self.tenant_of(client, tag), rule, ..call };
+        // Only the leader knows whether the call has continued elsewhere, so this is not listed yet.
+        self.activity.push(now.steady, Activity::Failed { call: Arc::new(call), evidence });
+    }
+
+    pub(crate) fn is_listed_as_evicted(&self, id: CheckoutId) -> bool {
+        self.recent_calls
+            .get(CallFailure::LostLicense, id.into())
+            .is_some_and(|call| call.is_intended())
+    }
+
+    fn log_failure(&mut self, now: Now, call: CallRecord, evidence: Evidence) {
+        let call = Arc::new(call);
+        self.recent_calls.add_seen(&call);
+        self.activity.push(now.steady, Activity::Failed { call, evidence });
+    }
+
+    fn lost_call_of(&self, now: Now, engine: EngineSlot, receipt: &Receipt) -> CallRecord {
+        let call = self.lost_call(now, receipt.checkout.into(), engine, &receipt.lines);
+        CallRecord { tenant: self.tenant_of(receipt.client, receipt.tag), ..call }
+    }
+
+    fn lost_call(
+        &self,
+        now: Now,
+        key: CallKey,
+        engine: EngineSlot,
+        lines: &[ReceiptLine],
+    ) -> CallRecord {
+        let mut by_feature: BTreeMap<&FeatureId, u64> = BTreeMap::new();
+        for line in lines {
+            if let Some(spec) = self.catalog.spec(line.pool) {
+                *by_feature.entry(&spec.feature).or_default() += line.units.get();
+            }
+        }
+        let lines = by_feature.into_iter();
+        let lines = lines.map(|(feature, units)| FeatureUnits { feature: feature.clone(), units });
+        let call = self.new_call(now, CallFailure::LostLicense, key, engine, lines.collect());
+        CallRecord { outcome: CallOutcome::LostLicense, ..call }
+    }
+
+    fn new_call(
+        &self,
+        now: Now,
+        failure: CallFailure,
+        key: CallKey,
+        engine: EngineSlot,
+        mut lines: Vec<FeatureUnits>,
+    ) -> CallRecord {
+        // A request that is denied for its size may name any number of features.
+        lines.truncate(FEATURES_PER_CHECKOUT_MAX);
+        lines.shrink_to_fit();
+        let process = self.engine(engine);
+        CallRecord {
+            failure,
+            key,
+            node: self.config.node,
+            site: self.config.site.clone(),
+            unix_ms: now.wall_ms,
+            client: process.map(|process| process.name.clone()).unwrap_or_default(),
+            address: process.map(|process| process.key.address),
+            lines,
+            reason: None,
+            feature: None,
+            units_in_use: 0,
+            units_frozen: 0,
+            units_entitled: 0,
+            denial_count: 1,
+            outcome: CallOutcome::Undecided,
+            tenant: TenantId::NONE,
+            rule: None,
+            is_below_limit: false,
+            is_abandoned: false,
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Tests of how a grantor gets and returns the permits of a cap while commits are slow.
+
+use leasehold_ledger::TenantCommand;
+use leasehold_ledger::command::Command;
+use leasehold_ledger::id::{PoolId, TenantId};
+use leasehold_ledger::policy::Policy;
+use leasehold_ledger::testing::fixture::*;
+use leasehold_messages::Recall;
+use serde_json::json;
+
+use super::harness::*;
+use crate::message::GrantorResponse;
+use crate::receipt::ReceiptLine;
+
+#[test]
+fn a_recall_learns_of_a_permit_whose_return_is_not_committed_yet() {
+    let mut node = node_with_caps_of_one();
+    let pool = permit_pool(&node, "cpa");
+    node.checkout(1, &[("cpa", 1)]);
+    node.advance(10);
+    // A retry gets the same grant.
+    let receipt = node.expect_granted(1, &[("cpa", 1)]);
+    node.is_connected = false;
+    node.checkin(&receipt);
+    node.advance(30);
+    let recall = Recall { pool, units: 1, waited_ms: 0 };
+    assert_eq!(node.grantor.handle_recall(node.now(), &[recall]), [(pool, 1)]);
+}
+
+/// A no-wait request has time for only two operations between distant sites.
+#[test]
+fn the_operation_after_a_slow_recall_asks_for_the_permit_again() {
+    let mut node = node_with_caps_of_one();
+    let pools = ["cpa", "tts"].map(|feature| permit_pool(&node, feature));
+    node.draw_at(2, pools[0], 1);
+    node.is_connected = false;
+    node.checkout(1, &[("cpa", 1)]);
+    node.advance(1);
+    let first = node.unanswered_operation();
+    node.checkout(2, &[("tts", 1)]);
+    node.advance(160);
+    node.deliver_operation(&first);
+    let requests = node.unanswered_operation().requests;
+    let mut asked: Vec<PoolId> = requests.into_iter().flat_map(|request| request.pools).collect();
+    asked.sort();
+    assert_eq!(asked, pools);
+}
+
+#[test]
+fn a_reclaimed_call_frees_its_permit_only_with_a_proof() {
+    for is_proven in [false, true] {
+        let mut node = node_with_caps_of_one();
+        node.replica.ledger = at_claims_level(node.replica.ledger.clone());
+        node.draw_at(2, permit_pool(&node, "cpa"), 1);
+        let allocation = node.draw_at(2, FIRST_POOL, 1);
+        let lines = [ReceiptLine { pool: FIRST_POOL, allocation, units: 1.into() }];
+        let epoch = newest_epoch(&node.replica.ledger, 2);
+        let mut old = decode_receipt(&make_receipt(2, epoch, 1, &lines));
+        old.tag.tenant = TenantId::DEFAULT;
+        node.freeze(2);
+        let renewal = node.renew(&receipt_after_move(&old, old.node, epoch, &lines), 10_000);
+        let Some(GrantorResponse::Renewed { receipt: Some(new), .. }) =
+            node.answer(renewal).cloned()
+        else {
+            panic!("{:?}", node.answer(renewal))
+        };
+        if is_proven {
+            node.expect_renewed(&new);
+        }
+        node.checkin(&new);
+        let next = node.checkout(1, &[("cpa", 1)]);
+        node.advance(500);
+        let is_denied = matches!(node.answer(next).unwrap(), GrantorResponse::Denied(_));
+        assert_eq!(is_denied, !is_proven);
+    }
+}
+
+fn node_with_caps_of_one() -> GrantorFixture {
+    let sets = vec![production_set("all", &[("cpa", 9), ("tts", 9)])];
+    let mut node = GrantorFixture::without_lease(sets);
+    let mut ledger = at_tenants_level(node.replica.ledger.clone());
+    let tenants = json!({"default": {"cap": {"cpa": 1, "tts": 1}}});
+    let policy = Policy { tenants: serde_json::from_value(tenants).unwrap() };
+    apply_ok(&mut ledger, &Command::Tenants(TenantCommand::SetPolicy { after: 0, policy }));
+    node.replica.install(ledger, node.now().steady);
+    node.deliver_catalog();
+    node.advance(3_000);
+    node
+}
+
+fn permit_pool(node: &GrantorFixture, feature: &str) -> PoolId {
+    node.replica.ledger.policy().permit_pool(TenantId::DEFAULT, &feature.parse().unwrap()).unwrap()
+}

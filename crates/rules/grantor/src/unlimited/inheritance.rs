@@ -1,0 +1,280 @@
+//! A grace period after a restart, as in NFS: calls *claim* the unlimited units of an earlier process with their
+//! receipts. Until all such receipts have expired, the *unclaimed* units count as in use.
+//!
+//! A receipt does not prove that its call still runs (see the ledger's `accounting/claims.rs`). So unless a planned stop has
+//! listed the call, its units stay at this node, and are unclaimed again when it ends. With 10 units and 3 calls:
+//!
+//! | step | after a crash: unclaimed, in use, free | after a planned stop |
+//! |---|---|---|
+//! | the process starts | 10, 0, 0 | 3, 0, 7 |
+//! | two calls renew | 8, 2, 0 | 1, 2, 7 |
+//! | one of them ends | 9, 1, 0 | 1, 1, 8 |
+//! | TTL(1+ρ) + m have passed | 0, 1, 9 | 0, 1, 9 |
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use leasehold_ledger::id::{AllocationId, CheckoutId, Epoch};
+use leasehold_ledger::time::{Moment, Now};
+use leasehold_ledger::{AllocationView, NodeView};
+use leasehold_messages::activity::Activity;
+
+use super::record::RecordSource;
+use crate::Grantor;
+use crate::calls::checkout_table::{CheckoutOrigin, CheckoutUsage};
+use crate::receipt::{Receipt, ReceiptLine, ReceiptLines};
+
+#[derive(Debug, Default)]
+pub(crate) struct Inheritance {
+    /// See [`super::record::AutonomyRecord::generation`].
+    pub(super) generation: u64,
+    /// The epoch of the record from which this process has resumed, unless it has dropped those units.
+    resumed_epoch: Option<Epoch>,
+    grace: Option<GracePeriod>,
+    /// Until then, a receipt may lead to inherited units that it could not claim.
+    pub(crate) unsettled_until: Moment,
+}
+
+#[derive(Debug, Default)]
+struct GracePeriod {
+    ends_at: Moment,
+    /// The lines of a planned stop that are not claimed yet.
+    listed: BTreeSet<(CheckoutId, AllocationId)>,
+    /// Unclaimed units that are bound to one call.
+    bound: BTreeMap<(CheckoutId, AllocationId), ReceiptLine>,
+    /// Claimed lines whose units another call may use.
+    unproven: BTreeMap<CheckoutId, Vec<ReceiptLine>>,
+}
+
+impl Inheritance {
+    pub(crate) fn grace_ends_at(&self) -> Option<Moment> {
+        self.grace.as_ref().map(|grace| grace.ends_at)
+    }
+
+    pub(crate) fn is_unproven(&self, id: CheckoutId) -> bool {
+        self.grace.as_ref().is_some_and(|grace| grace.unproven.contains_key(&id))
+    }
+
+    pub(super) fn unclaimed_calls(&self) -> impl Iterator<Item = (CheckoutId, AllocationId)> {
+        self.grace.iter().flat_map(|grace| &grace.listed).copied()
+    }
+
+    pub(crate) fn clear(&mut self) {
+        *self = Self { generation: self.generation, ..Self::default() };
+    }
+}
+
+impl Grantor {
+    /// The epoch in new receipts and checkout ids.
+    pub(crate) fn receipt_epoch(&self) -> Epoch {
+        self.lease.epoch().or(self.inheritance.resumed_epoch).unwrap_or_default()
+    }
+
+    /// Whether the receipt is from this process, or from one that it continues.
+    pub(crate) fn is_from_own_lineage(&self, receipt: &Receipt) -> bool {
+        self.is_from_current_epoch(receipt)
+            || (receipt.node == self.config.node
+                && Some(receipt.epoch) == self.inheritance.resumed_epoch)
+    }
+
+    /// Whether some units are kept for the calls of an earlier process.
+    pub(crate) fn is_waiting_for_claims(&self) -> bool {
+        self.inheritance.grace.as_ref().is_some_and(|grace| {
+            !grace.unproven.is_empty()
+                || !grace.bound.is_empty()
+                || self.balances.unclaimed_units() > 0
+        })
+    }
+
+    /// Takes the units of the loaded record, once the catalog is recent enough.
+    pub(crate) fn resume_if_possible(&mut self, now: Now) {
+        if !matches!(self.record.source, RecordSource::Predecessor)
+            || self.catalog.timings_change() < self.record.saved.timings_change
+            || self.lease.is_retired
+        {
+            return;
+        }
+        self.record.source = RecordSource::Grantor;
+        let record = self.record.saved.clone();
+        self.autonomy.resume(now, record.isolation);
+        if record.allocations.is_empty() {
+            return;
+        }
+        let ends_at = self.catalog.old_receipts_expired_at(now.steady);
+        let stop = record.stop.unwrap_or_default();
+        let mut grace = GracePeriod { ends_at, listed: stop.calls, ..GracePeriod::default() };
+        for held in &record.allocations {
+            let free = stop.free.get(&held.allocation).copied().unwrap_or(0);
+            self.balances.inherit(held, self.checkouts.units_in_use(held.allocation), free);
+            grace.bound.extend(held.bound.map(|id| ((id, held.allocation), line_of(held))));
+        }
+        record
+            .handed_over
+            .into_iter()
+            .for_each(|id| self.outgoing_moves.departed.insert(id, ends_at));
+        record.merged.into_iter().for_each(|id| self.merges.merged.insert(id, ends_at));
+        self.inheritance.generation = record.generation.wrapping_add(1);
+        self.inheritance.resumed_epoch = Some(record.epoch);
+        self.inheritance.grace = Some(grace);
+        self.checkouts.begin_generation(self.inheritance.generation);
+    }
+
+    /// Applies a view to a process that grants from its record, and has no lease yet.
+    pub(crate) fn apply_view_without_lease(&mut self, now: Now, view: &NodeView) {
+        let Some(resumed_epoch) = self.inheritance.resumed_epoch else { return };
+        if view.fenced && view.newest_epoch >= resumed_epoch {
+            return self.on_lease_ended(now);
+        }
+        self.headroom.apply_overdrawn(view.version, &view.overdrawn);
+        let mut live_epochs = view.live_epochs.clone();
+        live_epochs.remove(&self.config.node);
+        self.moves.apply_live_epochs(&live_epochs);
+        if let Some(clock_ms) = view.clock_ms {
+            let age_ms = u64::try_from(now.wall_ms.saturating_sub(self.autonomy.view.unix_ms));
+            self.ledger_clock.guess(now.steady, clock_ms.saturating_add(age_ms.unwrap_or(0)));
+        }
+    }
+
+    /// Takes the units of earlier leases out of the first view of `epoch`. The record may have lacked some.
+    /// Returns `false` if this process uses more than it has inherited, and has to begin anew.
+    pub(crate) fn inherit_with_lease(&mut self, now: Now, epoch: Epoch, view: &NodeView) -> bool {
+        // Epochs and allocations share one counter.
+        let inherited: Vec<&AllocationView> =
+            view.allocations.iter().filter(|held| held.allocation.0 < epoch.0).collect();
+        let Some(autonomy) = view.autonomy.as_ref().filter(|_| !inherited.is_empty()) else {
+            return true;
+        };
+        let ends_at = self.catalog.old_receipts_expired_at(now.steady);
+        self.inheritance.unsettled_until = ends_at;
+        if self.inheritance.resumed_epoch.is_none() {
+            self.inheritance.grace = Some(GracePeriod { ends_at, ..GracePeriod::default() });
+        }
+        // This also makes the node delete their forwarding records.
+        autonomy
+            .handed_over
+            .iter()
+            .for_each(|id| self.outgoing_moves.departed.insert(*id, ends_at));
+        for held in inherited {
+            let in_use = self.checkouts.units_in_use(held.allocation);
+            let is_known = self.balances.autonomy_of(held.allocation).is_some();
+            let free = match self.inheritance.grace {
+                Some(_) if is_known => self.balances.free(held.pool),
+                Some(_) => 0,
+                None => u64::MAX,
+            };
+            if in_use > held.units {
+                return false;
+            }
+            self.balances.inherit(held, in_use, free);
+            match held.bound.filter(|_| !is_known) {
+                // Its former node may have renewed the call after this process started.
+                Some(id) if in_use.is_zero() => {
+                    self.moves.supersede(ends_at, id, vec![line_of(held)])
+                }
+                Some(id) => self.schedule_merge(now, id),
+                None => {}
+            }
+        }
+        true
+    }
+
+    /// Enters a call of an earlier process in the table, if its receipt names unclaimed units. Its other lines
+    /// are missing, as after an isolation. Returns whether it did.
+    pub(crate) fn claim_inherited(&mut self, now: Now, receipt: &Receipt) -> bool {
+        let id = receipt.checkout;
+        let Some(lines) = self.claimable_lines(now.steady, receipt) else { return false };
+        let Some(grace) = &mut self.inheritance.grace else { return false };
+        let mut has_bound_line = false;
+        for line in lines.iter() {
+            let key = (id, line.allocation);
+            if grace.bound.remove(&key).is_some() {
+                has_bound_line = true;
+            } else if self.balances.claim(line) && !grace.listed.remove(&key) {
+                grace.unproven.entry(id).or_default().push(*line);
+            }
+        }
+        let tag = self.complete_tag(now.steady, receipt.client, receipt.tag);
+        let origin = CheckoutOrigin { client: receipt.client, tag, ..CheckoutOrigin::default() };
+        self.activity.push(now.steady, Activity::TakenOver { checkout: id, from: receipt.node });
+        self.record_checkout(now, id, origin, lines, CheckoutUsage::HeldBack, 0);
+        self.review_permits_of(now.steady, id);
+        self.counters.reclaimed += 1;
+        if has_bound_line {
+            self.schedule_merge(now, id);
+        }
+        true
+    }
+
+    fn claimable_lines(&mut self, now: Moment, receipt: &Receipt) -> Option<ReceiptLines> {
+        let grace = self.inheritance.grace.as_ref()?;
+        let id = receipt.checkout;
+        if receipt.node != self.config.node
+            || self.is_from_current_epoch(receipt)
+            || self.checkouts.get(id).is_some()
+            || self.moves.get(id).is_some()
+            || self.checkin_log.was_ended_by_previous_process(now, id)
+        {
+            return None;
+        }
+        let after_merge = |line: &ReceiptLine| match self.balances.get(line.pool) {
+            Some(own) if self.merges.merged.contains(id) && own.unclaimed() > 0 => {
+                ReceiptLine { allocation: own.allocation(), ..*line }
+            }
+            Some(_) | None => *line,
+        };
+        let lines = ReceiptLines::coalesce(receipt.lines.iter().map(after_merge).collect())?;
+        let may_claim = |line: &ReceiptLine| {
+            let key = (id, line.allocation);
+            let has_left =
+                self.outgoing_moves.departed.contains(id) && !grace.listed.contains(&key);
+            grace.bound.get(&key) == Some(line) || (!has_left && self.balances.has_unclaimed(line))
+        };
+        let is_missing = |line: &ReceiptLine| self.balances.autonomy_of(line.allocation).is_none();
+        let is_claimable = lines.iter().any(may_claim)
+            && lines.iter().all(|line| may_claim(line) || is_missing(line));
+        is_claimable.then_some(lines)
+    }
+
+    /// Whether a late renewal has claimed units for a call that had continued on others.
+    pub(crate) fn is_claimed_in_error(&self, presented: &Receipt, lines: &[ReceiptLine]) -> bool {
+        let claimed = self
+            .inheritance
+            .grace
+            .as_ref()
+            .and_then(|grace| grace.unproven.get(&presented.checkout));
+        claimed.into_iter().flatten().any(|claimed| {
+            let units_in = |lines: &[ReceiptLine]| -> u64 {
+                lines
+                    .iter()
+                    .filter(|line| line.pool == claimed.pool)
+                    .map(|line| line.units.get())
+                    .sum()
+            };
+            units_in(lines) > 0
+                && (presented.node != self.config.node
+                    || units_in(&presented.lines) < claimed.units.get())
+        })
+    }
+
+    /// Takes back the unproven units among `lines`, which an ended checkout has just released.
+    pub(crate) fn revoke_claim(&mut self, id: CheckoutId, lines: &[ReceiptLine]) {
+        let claimed = self.inheritance.grace.as_mut().and_then(|grace| grace.unproven.remove(&id));
+        for claimed in claimed.into_iter().flatten() {
+            if lines.iter().any(|line| line.allocation == claimed.allocation) {
+                self.balances.mark_unclaimed(&claimed);
+            }
+        }
+    }
+
+    pub(crate) fn end_grace_period_if_due(&mut self, now: Now) {
+        let Some(grace) = self.inheritance.grace.take_if(|grace| grace.ends_at <= now.steady)
+        else {
+            return;
+        };
+        self.balances.free_unclaimed();
+        grace.bound.values().for_each(|line| self.release_line(now, line));
+    }
+}
+
+fn line_of(held: &AllocationView) -> ReceiptLine {
+    ReceiptLine { pool: held.pool, allocation: held.allocation, units: held.units }
+}

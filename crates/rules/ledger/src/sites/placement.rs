@@ -1,0 +1,460 @@
+//! Placements: operators' settings for where a license set may be granted. They override the
+//! entitlement, which is the vendor's signed list of sets. This file validates a placement, stores
+//! it in the ledger, and applies it to the set's record.
+//!
+//! A production set may have a *home* site, and operators may place it freely. A backup set becomes
+//! active when a site that it *covers* is down. Operators may leave out covered sites, but not add
+//! any. A placement is keyed by the set's name, so it stays in force under the next entitlement.
+//!
+//! A set has one *pool* of units for each feature. A node *draws* (takes) units from a pool before
+//! it grants them to clients.
+
+use std::collections::BTreeMap;
+
+use leasehold_types::entitlement::{self, Date, LicenseSet, SetKind};
+use leasehold_types::limits::AUTONOMY_S_MAX;
+use serde::{Deserialize, Serialize};
+
+use crate::command::CommandRefusal;
+use crate::event::{EventKind, OperatorOverride};
+use crate::id::{PoolId, SetName, SiteName};
+use crate::units::Units;
+use crate::{Ledger, Level, SetRecord, UNLIMITED_AUTONOMY_MS, UNLIMITED_LEVEL};
+
+/// The placement of each set, with a record of the operator command that set it.
+pub(crate) type Placements = BTreeMap<SetName, (OperatorOverride, Placement)>;
+
+/// An operator's settings for one set. A field that is `None` follows the entitlement, or has its
+/// default.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Placement {
+    /// The site that the set is for.
+    pub home: Option<HomeSetting>,
+    /// When sites other than the home may draw from the set.
+    pub away: Option<AwayPolicy>,
+    /// How many units of each feature other sites must leave to the home.
+    pub keep: Option<u64>,
+    /// The set's *autonomy*: how long after its last heartbeat a node at the home site may keep
+    /// granting units, while it is cut off from the leader.
+    pub autonomy_ms: Option<u64>,
+    /// The sites whose outage activates a backup set.
+    pub covers: Option<Vec<SiteName>>,
+    /// The sites that may draw from the backup set while it is active. Operators know this setting
+    /// as `serve_at`.
+    #[serde(rename = "serves")]
+    pub serves_sites: Option<Vec<SiteName>>,
+    /// Whether an outage activates the backup set, or only operators do.
+    pub activation: Option<FailoverMode>,
+    /// Whether the activation ends by itself after an outage, or only by an operator's command.
+    /// Operators know this setting as `stand_down`.
+    #[serde(rename = "standing_down")]
+    pub deactivation: Option<FailoverMode>,
+    /// How long an outage must last before it activates the backup set.
+    pub activate_after_ms: Option<u64>,
+    /// The most units of each feature that a burst set may grant. It needs format level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limit: Option<u64>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HomeSetting {
+    /// The set has no home: any site may draw from it.
+    Floating,
+    At(SiteName),
+}
+
+/// When other sites may draw from a set that has a home.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AwayPolicy {
+    Never,
+    /// While the home is down or drained.
+    #[default]
+    HomeDown,
+    /// At any time, except for the units that [`Placement::keep`] leaves to the home.
+    Idle,
+}
+
+/// Whether the ledger takes a step by itself, or only on an operator's command.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FailoverMode {
+    #[default]
+    Auto,
+    Manual,
+}
+
+/// What is wrong with a placement.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum PlacementError {
+    #[error("{field} applies only to {kind} sets")]
+    #[serde(rename = "OfOtherKind")]
+    WrongSetKind { field: String, kind: SetKind },
+    /// The setting `covers` lists a site that the entitlement does not allow.
+    #[error("covers names {site}, but can only name sites that the entitlement covers")]
+    CoversMore { site: SiteName },
+    #[error("covers names no site: use activate = manual if no outage is to activate the set")]
+    CoversNone,
+    #[error("covers or serve_at names {sites} sites: expected at most {max}")]
+    TooManySites {
+        sites: usize,
+        #[serde(rename = "most")]
+        max: usize,
+    },
+    #[error(
+        "serve_at names no site that could use the set: the sites that a backup set covers are \
+         down while the set is active"
+    )]
+    ServesNobody,
+    #[error("keep applies only to sets with away = idle")]
+    KeepWithoutIdle,
+    /// The setting `keep` exceeds the units of the set.
+    #[error("keep = {keep} is more than the {entitled} units that the set has of a feature")]
+    KeepsMore { keep: u64, entitled: u64 },
+    #[error("activate_after = {ms} ms is out of range: expected at most a day")]
+    #[serde(rename = "TooLate")]
+    ActivationDelayTooLong { ms: u64 },
+    #[error("autonomy applies only to sets with a home")]
+    AutonomyWithoutHome,
+    #[error(
+        "autonomy = {ms} ms is out of range: expected 0 for none, or more than the {lease_ms} ms \
+         of a node lease and at most a day, or unlimited"
+    )]
+    AutonomyOutOfRange { ms: u64, lease_ms: u64 },
+    #[error(
+        "a backup set takes a home only together with an unlimited autonomy, and no other autonomy"
+    )]
+    BackupNeedsUnlimited,
+}
+
+/// The maximum of sites in one list of a placement. Lists are limited, because they are sent to
+/// every node again whenever any cluster-wide setting changes.
+const MAX_SITES_PER_LIST: usize = 256;
+/// One day, the longest that any timing of a cluster may be.
+const MAX_ACTIVATE_AFTER_MS: u64 = 86_400_000;
+const MAX_AUTONOMY_MS: u64 = AUTONOMY_S_MAX * 1_000;
+/// The default autonomy of a set that is granted only at its home: 15 minutes. Autonomy normally
+/// has a price: while it lasts, other sites can't get the units of the cut-off node. Here it costs
+/// nothing, because other sites may never use this set.
+const DEFAULT_HOME_ONLY_AUTONOMY_MS: u64 = 900_000;
+
+impl Placement {
+    /// Checks the placement against the set as the entitlement describes it.
+    fn validate(
+        &self,
+        set: &LicenseSet,
+        lease_ms: u64,
+        level: Level,
+    ) -> Result<(), PlacementError> {
+        self.validate_fields_for(set.kind, level)?;
+        self.validate_site_lists(set)?;
+        if let Some(ms) = self.activate_after_ms.filter(|ms| *ms > MAX_ACTIVATE_AFTER_MS) {
+            return Err(PlacementError::ActivationDelayTooLong { ms });
+        }
+        self.validate_autonomy(set, lease_ms, level)?;
+        let Some(keep) = self.keep else { return Ok(()) };
+        if self.away != Some(AwayPolicy::Idle) {
+            return Err(PlacementError::KeepWithoutIdle);
+        }
+        // `keep` applies to every feature, so the feature with the fewest units limits it.
+        let entitled = set.features.iter().map(|feature| feature.units).min().unwrap_or(0);
+        if keep > entitled { Err(PlacementError::KeepsMore { keep, entitled }) } else { Ok(()) }
+    }
+
+    /// Rejects fields that apply only to another kind of set.
+    fn validate_fields_for(&self, set_kind: SetKind, level: Level) -> Result<(), PlacementError> {
+        let may_have_home = level >= UNLIMITED_LEVEL && set_kind == SetKind::Backup;
+        // Each field has the name by which operators set it.
+        let production_fields = [
+            ("home", self.home.is_some() && !may_have_home),
+            ("away", self.away.is_some()),
+            ("autonomy", self.autonomy_ms.is_some() && !may_have_home),
+        ];
+        let backup_fields = [
+            ("covers", self.covers.is_some()),
+            ("serve_at", self.serves_sites.is_some()),
+            ("activate", self.activation.is_some()),
+            ("stand_down", self.deactivation.is_some()),
+            ("activate_after", self.activate_after_ms.is_some()),
+        ];
+        let burst_fields = [("limit", self.limit.is_some())];
+        for (kind, fields) in [
+            (SetKind::Production, &production_fields[..]),
+            (SetKind::Backup, &backup_fields),
+            (SetKind::Burst, &burst_fields),
+        ] {
+            if let Some((field, _)) =
+                fields.iter().find(|(_, is_given)| *is_given && kind != set_kind)
+            {
+                return Err(PlacementError::WrongSetKind { field: (*field).to_owned(), kind });
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks `covers` and `serves_sites` of a backup set.
+    fn validate_site_lists(&self, set: &LicenseSet) -> Result<(), PlacementError> {
+        let covers = self.covers.as_deref();
+        let serves = self.serves_sites.as_deref();
+        if covers.is_some_and(<[SiteName]>::is_empty) {
+            return Err(PlacementError::CoversNone);
+        }
+        let lengths = [covers, serves].into_iter().flatten().map(<[SiteName]>::len);
+        if let Some(sites) = lengths.max().filter(|sites| *sites > MAX_SITES_PER_LIST) {
+            return Err(PlacementError::TooManySites { sites, max: MAX_SITES_PER_LIST });
+        }
+        let effective_covers = covers.unwrap_or(&set.covers);
+        if serves.is_some_and(|serves| serves_only_covered_sites(serves, effective_covers)) {
+            return Err(PlacementError::ServesNobody);
+        }
+        for site in covers.into_iter().flatten() {
+            if !entitlement::covers(&set.covers, site) {
+                return Err(PlacementError::CoversMore { site: site.clone() });
+            }
+        }
+        Ok(())
+    }
+
+    /// The operator's autonomy, or else the entitlement's.
+    fn autonomy_ms_or(&self, entitled_s: Option<u64>) -> Option<u64> {
+        self.autonomy_ms.or(entitled_s.map(|seconds| seconds.saturating_mul(1_000)))
+    }
+
+    fn validate_autonomy(
+        &self,
+        set: &LicenseSet,
+        lease_ms: u64,
+        level: Level,
+    ) -> Result<(), PlacementError> {
+        let is_unlimited = level >= UNLIMITED_LEVEL
+            && self.autonomy_ms_or(set.autonomy_s) == Some(UNLIMITED_AUTONOMY_MS);
+        let is_placed = matches!(self.home, Some(HomeSetting::At(_))) || self.autonomy_ms > Some(0);
+        if set.kind == SetKind::Backup && is_placed && !is_unlimited {
+            return Err(PlacementError::BackupNeedsUnlimited);
+        }
+        let Some(ms) = self.autonomy_ms else { return Ok(()) };
+        let has_home = match &self.home {
+            Some(HomeSetting::At(_)) => true,
+            Some(HomeSetting::Floating) => false,
+            None => set.home.is_some(),
+        };
+        if !has_home && ms > 0 {
+            return Err(PlacementError::AutonomyWithoutHome);
+        }
+        let is_valid = ms == 0 || is_unlimited || (lease_ms + 1..=MAX_AUTONOMY_MS).contains(&ms);
+        if is_valid { Ok(()) } else { Err(PlacementError::AutonomyOutOfRange { ms, lease_ms }) }
+    }
+}
+
+/// Whether a backup set could be granted only at sites that are listed in `covers`. Those sites are
+/// down when the set is active, so no engine could use it.
+fn serves_only_covered_sites(serves: &[SiteName], covers: &[SiteName]) -> bool {
+    serves.iter().all(|site| covers.contains(site))
+}
+
+/// A set's name without its digits, which often are a year.
+fn strip_digits(name: &SetName) -> String {
+    name.as_str().chars().filter(|letter| !letter.is_ascii_digit()).collect()
+}
+
+impl SetRecord {
+    /// Applies an operator's placement to a record that was made from the entitlement. `autonomy_s`
+    /// is the set's autonomy in the entitlement.
+    pub(crate) fn apply_placement(&mut self, placement: &Placement, autonomy_s: Option<u64>) {
+        // The placement may be older than the entitlement, so the set may have changed its kind or
+        // may cover fewer sites. Settings that don't fit are ignored.
+        let home = match &placement.home {
+            Some(HomeSetting::Floating) => None,
+            Some(HomeSetting::At(site)) => Some(site.clone()),
+            None => self.home.clone(),
+        };
+        let autonomy_ms = placement.autonomy_ms_or(autonomy_s);
+        match self.kind {
+            SetKind::Production => {
+                self.home = home;
+                self.away = placement.away.unwrap_or_default();
+                self.keep = placement.keep.unwrap_or_default();
+                let default_ms =
+                    if self.away == AwayPolicy::Never { DEFAULT_HOME_ONLY_AUTONOMY_MS } else { 0 };
+                let autonomy_ms = autonomy_ms.unwrap_or(default_ms);
+                self.autonomy_ms = if self.home.is_some() { autonomy_ms } else { 0 };
+            }
+            SetKind::Burst => {}
+            SetKind::Backup => {
+                if let Some(home) = home
+                    && autonomy_ms == Some(UNLIMITED_AUTONOMY_MS)
+                {
+                    self.serves_sites = vec![home.clone()];
+                    self.home = Some(home);
+                    self.away = AwayPolicy::Never;
+                    self.autonomy_ms = UNLIMITED_AUTONOMY_MS;
+                } else {
+                    self.serves_sites = placement.serves_sites.clone().unwrap_or_default();
+                    // An entitlement gives a backup set a home only for an unlimited autonomy.
+                    self.home.take_if(|_| autonomy_s.is_some());
+                }
+                let Some(covers) = &placement.covers else { return };
+                let entitled_covers = std::mem::take(&mut self.covers);
+                let allowed =
+                    covers.iter().filter(|site| entitlement::covers(&entitled_covers, site));
+                self.covers = allowed.cloned().collect();
+            }
+        }
+    }
+}
+
+impl Ledger {
+    /// An operator's placement of a set, with a record of the command that set it.
+    #[must_use]
+    pub fn placement(&self, set: &SetName) -> Option<&(OperatorOverride, Placement)> {
+        self.placements.get(set)
+    }
+
+    /// Finds renewed sets that may be missing a placement. Returns pairs `(old, new)`, where `old`
+    /// has a placement, and `new` replaces it but has none.
+    ///
+    /// A set replaces another one if their names differ only in digits, such as `main-2026` and
+    /// `main-2027`, and it starts later. Sets that started more than `days` before `today` are left
+    /// out, because operators have had time to place them.
+    #[must_use]
+    pub fn unplaced_successors(&self, today: Date, days: u64) -> Vec<(&SetName, &SetName)> {
+        let sets = self.entitlement.iter().flat_map(|installed| &installed.entitlement.sets);
+        let sets: Vec<&LicenseSet> = sets.collect();
+        let is_recent = |set: &LicenseSet| {
+            today.days_since_epoch().saturating_sub(set.starts.days_since_epoch()) <= days
+        };
+        let unplaced = sets.iter().filter(|set| {
+            is_recent(set) && self.placement(&set.name).is_none() && self.burst_limit(set).is_none()
+        });
+        let pairs = unplaced.filter_map(|new| {
+            let replaces = |old_name: &&SetName| {
+                // The old set may be gone from the entitlement.
+                let old = sets.iter().find(|set| set.name == **old_name);
+                strip_digits(old_name) == strip_digits(&new.name)
+                    && old.is_none_or(|old| old.starts < new.starts)
+            };
+            // The names are in order, so the last one is the newest.
+            Some((self.placements.keys().rfind(replaces)?, &new.name))
+        });
+        pairs.collect()
+    }
+
+    /// The number of a set's newest placement; 0 if only the entitlement applies.
+    #[must_use]
+    pub fn placement_number(&self, set: &SetName) -> u64 {
+        self.placement(set).map_or(0, |(operator_override, _)| operator_override.number)
+    }
+
+    /// Replaces the placement of a set, if `expected_number` is the number of the current one
+    /// (compare-and-set). The default placement deletes the current one.
+    pub(crate) fn set_placement(
+        &mut self,
+        set: &SetName,
+        expected_number: u64,
+        placement: &Placement,
+    ) -> Result<(), CommandRefusal> {
+        let sets = self.entitlement.iter().flat_map(|installed| &installed.entitlement.sets);
+        let license_set = sets.clone().find(|license_set| license_set.name == *set);
+        let license_set =
+            license_set.ok_or_else(|| CommandRefusal::UnknownSet { set: set.clone() })?.clone();
+        let number = self.placement_number(set);
+        if number != expected_number {
+            return Err(CommandRefusal::PlacementChanged { set: set.clone(), number });
+        }
+        let lease_ms = self.timings().map_or(0, |timings| timings.lease_ms);
+        placement
+            .validate(&license_set, lease_ms, self.level)
+            .map_err(|flaw| CommandRefusal::InvalidPlacement { set: set.clone(), flaw })?;
+        if *placement == Placement::default() {
+            self.placements.remove(set);
+        } else {
+            let operator_override = self.current_override();
+            self.placements.insert(set.clone(), (operator_override, placement.clone()));
+        }
+        self.rebuild_set_record(&license_set);
+        if license_set.kind == SetKind::Burst {
+            self.apply_burst_limits()?;
+        }
+        self.fit_policy_to_sets();
+        self.update_autonomies();
+        // Makes the nodes refresh their cached copy of the cluster-wide settings.
+        self.catalog_version += 1;
+        self.record_event(EventKind::SetPlaced { set: set.clone() });
+        self.update_sites();
+        Ok(())
+    }
+
+    /// Units of the pool's reserve (its unallocated units) that nodes of `site` may draw. Other
+    /// sites must leave `keep` units to the home while it is up.
+    ///
+    /// For example, with `keep` = 30, a reserve of 50, and 10 units drawn by the home, 20 units
+    /// must stay in the reserve. So another site may draw 30, and the home all 50.
+    #[must_use]
+    pub fn reserve_available_to(&self, site: &SiteName, id: PoolId) -> Units {
+        let reserve = self.reserve(id);
+        let whole = id.whole();
+        let set = self.pools.get(&whole).and_then(|pool| self.sets.get(&pool.spec.set));
+        let Some(set) = set.filter(|set| set.keep > 0 && set.is_home_up) else { return reserve };
+        let Some(home) = set.home.as_ref().filter(|home| *home != site) else { return reserve };
+        let reserved_for_home = set.keep.saturating_sub(self.units_drawn_by_site(home, whole));
+        let unallocated = self.pools.get(&whole).map_or(0, |pool| pool.reserve);
+        reserve.min(Units::from_reserve(unallocated.saturating_sub_unsigned(reserved_for_home)))
+    }
+
+    /// Units of a pool and its reserved parts that nodes of `site` have drawn.
+    /// Takes time in proportion to the nodes.
+    pub fn units_drawn_by_site(&self, site: &SiteName, pool: PoolId) -> u64 {
+        self.nodes
+            .iter()
+            .filter(|(_, node)| node.site == *site)
+            // Leave out allocations that came with a checkout from another node.
+            .flat_map(|(node, _)| {
+                let pools = self.parts_of(pool).chain([pool]);
+                pools.flat_map(|pool| self.allocations.unbound_of(*node, pool))
+            })
+            .filter_map(|id| self.allocations.get(id))
+            .map(|allocation| allocation.units.get())
+            .fold(0, u64::saturating_add)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::Command;
+    use crate::testing::fixture::*;
+
+    #[test]
+    fn a_renewed_set_without_the_placement_of_its_predecessor_is_listed() {
+        let old = || production_set("main-2026", &[("cpa", 10)]);
+        let new = || LicenseSet {
+            starts: date("2027-01-01"),
+            ..production_set("main-2027", &[("cpa", 10)])
+        };
+        let mut ledger = bootstrapped_ledger(&[(1, "east")], vec![old()]);
+        let at_east = Some(HomeSetting::At("east".parse().unwrap()));
+        let placement = Placement { home: at_east, ..Placement::default() };
+        let place = |set: &str, placement: &Placement| Command::Place {
+            set: set.parse().unwrap(),
+            after: 0,
+            placement: placement.clone(),
+        };
+        apply_ok(&mut ledger, &place("main-2026", &placement));
+        let successors = |ledger: &Ledger, today: &str| {
+            let pairs = ledger.unplaced_successors(date(today), 30);
+            pairs.iter().map(|(old, new)| format!("{old} {new}")).collect::<Vec<_>>()
+        };
+        assert!(successors(&ledger, "2026-12-01").is_empty());
+        for (serial, sets) in [(2, vec![old(), new()]), (3, vec![new()])] {
+            ledger.apply(&install(serial, sets));
+            assert_eq!(
+                successors(&ledger, "2026-12-01"),
+                ["main-2026 main-2027"],
+                "serial {serial}"
+            );
+        }
+        assert!(successors(&ledger, "2027-02-01").is_empty(), "operators have had a month");
+        let (_, carried) = ledger.placement(&"main-2026".parse().unwrap()).unwrap().clone();
+        assert_eq!(carried, placement, "the placement stays although its set is gone");
+        apply_ok(&mut ledger, &place("main-2027", &carried));
+        assert!(successors(&ledger, "2026-12-01").is_empty());
+    }
+}

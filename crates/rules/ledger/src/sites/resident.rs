@@ -1,0 +1,174 @@
+//! *Resident* backup sets: those with a home and an unlimited autonomy. Their units wait at the home's nodes,
+//! which activate them without a quorum. So the ledger can't tell their use from its allocations. It learns
+//! that from reports that come with heartbeats, and *adopts* what a node has done while it was isolated.
+//!
+//! An activation counts once, because its episode lasts while any holder of the set's units reports it or is
+//! absent.
+
+use std::collections::BTreeMap;
+
+use leasehold_types::entitlement::{Date, SetKind};
+use serde::{Deserialize, Serialize};
+
+use crate::cloud::ContactCount;
+use crate::id::{Epoch, NodeId, PoolId, SetName};
+use crate::{ActivationCause, Ledger, SetRecord};
+
+/// What a node has to tell the ledger about its unlimited units. Most of the time, it has its default.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AutonomyReport {
+    /// The node keeps units for the calls of its predecessor.
+    pub is_waiting: bool,
+    /// The most units of each resident backup pool that were in use during the last seconds.
+    pub backup_use: BTreeMap<PoolId, u64>,
+    pub activations: BTreeMap<SetName, LocalActivation>,
+    /// After an isolation: the node's own count of the time without contact to the vendor.
+    pub contact: Option<ContactCount>,
+}
+
+/// A backup set that an isolated node has activated.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalActivation {
+    pub active_ms: u64,
+    pub peaks: BTreeMap<PoolId, u64>,
+    /// The episode that was in progress when the isolation began.
+    pub continues: Option<EpisodeAge>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EpisodeAge {
+    pub number: u64,
+    pub active_ms: u64,
+}
+
+/// What an isolated node needs to decide about a set with an unlimited autonomy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnlimitedSet {
+    pub starts: Date,
+    /// `None`: this is a production set, or only operators activate it.
+    pub activate_after_ms: Option<u64>,
+}
+
+impl Ledger {
+    pub(crate) fn unlimited_sets(&self) -> BTreeMap<SetName, UnlimitedSet> {
+        let sets = self.entitlement.iter().flat_map(|installed| &installed.entitlement.sets);
+        sets.filter(|set| self.sets.get(&set.name).is_some_and(SetRecord::is_unlimited))
+            .map(|set| {
+                let is_automatic = set.kind == SetKind::Backup
+                    && !self.is_manual(&set.name, |placement| placement.activation);
+                let activate_after_ms = is_automatic.then(|| self.activation_delay_ms(&set.name));
+                (set.name.clone(), UnlimitedSet { starts: set.starts, activate_after_ms })
+            })
+            .collect()
+    }
+
+    pub(crate) fn episode_ages(&self) -> BTreeMap<SetName, EpisodeAge> {
+        let episodes =
+            self.sets.iter().filter_map(|(name, _)| self.backup_state(name)?.episode.as_ref());
+        episodes
+            .map(|episode| {
+                (
+                    episode.set.clone(),
+                    EpisodeAge {
+                        number: episode.number,
+                        active_ms: episode.active_ms(self.clock_ms),
+                    },
+                )
+            })
+            .collect()
+    }
+
+    /// Whether the pool belongs to a resident backup set of another site than the node's.
+    pub(crate) fn resides_elsewhere(&self, pool: PoolId, node: NodeId) -> bool {
+        self.set_of(pool)
+            .is_some_and(|set| set.is_resident_backup() && set.home.as_ref() != self.site_of(node))
+    }
+
+    /// Whether this report would change nothing.
+    pub fn knows_autonomy_report(&self, node: NodeId, report: &AutonomyReport) -> bool {
+        let holder = self.holders.get(&node);
+        let known = holder.map(|holder| AutonomyReport {
+            is_waiting: holder.is_waiting,
+            backup_use: holder.backup_use.clone(),
+            ..AutonomyReport::default()
+        });
+        *report == known.unwrap_or_default() && !holder.is_some_and(|holder| holder.is_activating)
+    }
+
+    /// Applies the report of heartbeat `seq`, unless a newer heartbeat has overtaken it.
+    pub(crate) fn apply_autonomy_report(
+        &mut self,
+        node: NodeId,
+        epoch: Epoch,
+        seq: u64,
+        report: &AutonomyReport,
+    ) {
+        if !self.live_lease_mut(node, epoch).is_ok_and(|lease| lease.seq == seq) {
+            return;
+        }
+        let holder = self.holders.entry(node).or_default();
+        holder.is_waiting = report.is_waiting;
+        holder.is_activating = !report.activations.is_empty();
+        holder.backup_use.clone_from(&report.backup_use);
+        for (set, activation) in &report.activations {
+            self.adopt_activation(node, set, activation);
+        }
+        for pool in report.backup_use.keys() {
+            let in_use =
+                self.holders.iter().filter(|(other, _)| self.is_live_and_connected(**other));
+            let in_use = in_use.filter_map(|(_, holder)| holder.backup_use.get(pool).copied());
+            self.raise_episode_peak(*pool, in_use.fold(0, u64::saturating_add));
+        }
+        if let Some(contact) = report.contact {
+            self.adopt_contact_count(contact);
+        }
+    }
+
+    fn adopt_activation(&mut self, node: NodeId, set: &SetName, activation: &LocalActivation) {
+        if self.sets.get(set).is_none_or(|record| record.kind != SetKind::Backup) {
+            return;
+        }
+        let may_end = false;
+        self.update_backup(set, Some(ActivationCause::Isolation { node }), may_end);
+        let clock_ms = self.clock_ms;
+        if let Some(episode) = self.episode_mut(set) {
+            episode.adopted_ms = Some(clock_ms);
+            episode.is_drill = false;
+            let before = activation.continues.filter(|age| age.number == episode.number);
+            let active_ms =
+                activation.active_ms.saturating_add(before.map_or(0, |age| age.active_ms));
+            episode.uncounted_ms += active_ms.saturating_sub(episode.active_ms(clock_ms));
+        }
+        // Isolated nodes can't tell whether their peaks came at the same time, so the sum is an upper bound.
+        for (pool, peak) in &activation.peaks {
+            self.holders.entry(node).or_default().isolated_peaks.insert(*pool, *peak);
+            let peaks = self.holders.values().filter_map(|holder| holder.isolated_peaks.get(pool));
+            self.raise_episode_peak(*pool, peaks.copied().fold(0, u64::saturating_add));
+        }
+    }
+
+    /// Whether certainly no call uses units of this resident pool.
+    pub(super) fn is_resident_pool_idle(&self, pool: PoolId) -> bool {
+        let may_use = |node: NodeId| {
+            let holder = self.holders.get(&node);
+            !self.is_live_and_connected(node)
+                || holder.is_some_and(|holder| {
+                    holder.is_waiting
+                        || holder.is_activating
+                        || holder.backup_use.contains_key(&pool)
+                })
+        };
+        let has_units = |node: &NodeId| self.live_licenses_of(*node).any(|(held, _)| held == pool);
+        self.allocations.pool_sums(pool).frozen().is_zero()
+            && !self.nodes.keys().copied().filter(has_units).any(may_use)
+    }
+
+    /// Runs when the episode of `set` ends.
+    pub(super) fn forget_isolated_peaks(&mut self, set: &SetName) {
+        let is_of_other_set =
+            |id: &PoolId| self.pools.get(id).is_some_and(|pool| pool.spec.set != *set);
+        for holder in self.holders.values_mut() {
+            holder.isolated_peaks.retain(|pool, _| is_of_other_set(pool));
+        }
+    }
+}

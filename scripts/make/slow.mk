@@ -1,0 +1,118 @@
+# The suites of `make slow`. `make NAME` does the same as `make slow T=NAME`.
+
+# How many seconds `attacks` runs for each build.
+SECONDS ?= 600
+# How often `upgrade` upgrades a cluster and takes it back.
+UPGRADES ?= 10
+# How often `stops` stops the leader.
+STOPS ?= 50
+# How many minutes `clients` runs. The default of MINUTES is that of `make chaos`.
+CLIENT_MINUTES := $(if $(filter command line,$(origin MINUTES)),$(MINUTES),10)
+
+SLOW_PROFILE := scripts/tools/nextest --workspace --profile slow
+SLOW_TESTS := $(SLOW_PROFILE) --run-ignored all
+# One test after the other, and each shows what it measures.
+MEASURED_TESTS := $(SLOW_TESTS) --no-capture
+# Installations are tested with the release build, and an engine from the development build.
+INSTALLED_PROGRAMS := $(if $(PROGRAMS),,build test-programs)
+
+alerts: test-tools ## Each alert fires from the metrics of real nodes, and none in an ordinary week
+	$(STAGE) "alerts" scripts/tools/test-tools $(SLOW_TESTS) --test real alerts::
+
+pages: test-tools ## With Prometheus and Alertmanager: each incident is one page, and ordinary work is none
+	$(STAGE) "pages" env PATH="$$PATH:$$(scripts/tools/prometheus --alertmanager)" $(SLOW_TESTS) --test real paging:: --test-threads 6 --success-output immediate
+
+arm64: programs ## Build the SDKs for arm64, too, and run the manual's C example under qemu-user
+	@$(MAKE) --no-print-directory packages MACHINE=aarch64
+	$(STAGE) "tools" scripts/setup sdk-test aarch64
+	$(STAGE) "packages for arm64" tests/system/conformance/installed/arm64
+
+attacks: build test-programs ## Attack both builds as a client without rights could; note the results (SECONDS=600)
+	$(STAGE) "attacks" scripts/measure/attacks $(SECONDS)
+
+cargo-install: test-packages ## Install from a git URL with and without Cargo.lock, run the demo, and build an engine on the SDK
+	$(STAGE) "cargo install" tests/system/install/cargo/run
+
+clients: test-tools ## The engines in examples call while their nodes have faults (MINUTES=10)
+	$(STAGE) "engines in three languages" env LEASEHOLD_MINUTES=$(CLIENT_MINUTES) \
+		scripts/tools/test-tools $(MEASURED_TESTS) --test real examples::engines_in_three_languages
+
+dashboard: test-packages programs ## All pages and twelve incidents in Chromium, as root; screenshots in target/dashboard
+	$(STAGE) "dashboard" tests/system/dashboard/run --all
+
+endurance: test-programs ## Long partitions, failing sites, dying leaders and restarts, at full length
+	$(STAGE) "endurance" $(SLOW_PROFILE) --run-ignored only --no-capture \
+		--filterset 'test(/^(autonomy|recovery|single_node|sites|three_nodes|usage)::/)'
+	$(STAGE) "distant sites" $(MEASURED_TESTS) --test real wan::
+
+exchange: test-programs ## The leader dies 20 times at each moment of an exchange with the vendor
+	$(STAGE) "exchanges" $(SLOW_PROFILE) --run-ignored only --no-capture --test real at_each_moment
+
+homecoming: test-programs ## A site of 100 running calls dies and returns, and the calls go home
+	$(STAGE) "a site returns" $(MEASURED_TESTS) --test real returning_site::
+
+hosts: packages programs ## The installed packages in real hosts, such as gunicorn, Jest and Tomcat
+	$(STAGE) "tools" scripts/setup hosts
+	$(STAGE) "hosts" tests/system/hosts/run
+
+killed-vendor: test-programs ## Kill license-node at each step of an exchange, an order, a backup and a restore
+	$(STAGE) "license-node is killed" $(SLOW_TESTS) --test real killed_vendor::
+
+kubernetes: $(INSTALLED_PROGRAMS) ## The image and the chart on a real Kubernetes under load, as root (PROGRAMS=DIR)
+	$(STAGE) "Kubernetes" tests/system/install/kubernetes/run
+
+machines: $(INSTALLED_PROGRAMS) ## Install, upgrade under load and remove the packages on machines with systemd, as root (PROGRAMS=DIR)
+	$(STAGE) "machines" tests/system/install/machines/run
+
+restored-vendor: test-programs ## Restore a License Node from last week's backup, while 100 clusters have newer data
+	$(STAGE) "a vendor is restored" $(SLOW_TESTS) --test real restored_vendor::
+
+office: test-packages build test-programs ## Measure reports, pages, lists and statements with 10,000 installations, on both databases (12 GB of disk)
+	$(STAGE) "a large vendor" env LEASEHOLD_PROGRAM="$(CURDIR)/target/release/leasehold" \
+		scripts/tools/with-postgres --durable $(MEASURED_TESTS) --test real vendor_office::scale::
+
+license-nodes: test-packages test-programs ## Three License Nodes behind nginx through faults, and a move that is killed at each step
+	$(STAGE) "three servers" scripts/tools/with-postgres --durable $(MEASURED_TESTS) --test real vendor_office::three_servers::
+	$(STAGE) "killed moves" scripts/tools/with-postgres $(SLOW_TESTS) --test commands postgres::slow_
+
+office-api: test-packages programs ## Fuzz the License Node's API with schemathesis, and sell licenses with a generated client
+	$(STAGE) "the vendor's API" tests/system/office-api/run --all
+
+scale: tools ## Measure history and dashboard with 1,000 features on seven simulated nodes
+	$(STAGE) "a large cluster" $(RELEASE_CARGO) test --locked --release --package leasehold-admin --lib \
+		scale:: -- --ignored --nocapture
+
+sdk: packages test-programs ## Install each SDK, try it through faults and under memory checkers, and measure it
+	$(STAGE) "tools" scripts/setup sdk-test
+	$(STAGE) "installed packages" tests/system/conformance/all
+	$(STAGE) "AddressSanitizer and valgrind" tests/system/conformance/run --memory
+	$(STAGE) "phone menu" examples/ivr/run
+
+service: test-programs ## How many callers each fault denies while units are free, at 70, 90 and 100 % load
+	$(STAGE) "service through faults" $(MEASURED_TESTS) --test real --filterset 'test(/^service::/)'
+
+stops: test-programs ## Stop the leader, also while another node is frozen or stopped (STOPS=50)
+	$(STAGE) "stops" env LEASEHOLD_STOPS=$(STOPS) $(MEASURED_TESTS) --test real planned_stops::
+
+takeover: build test-programs ## A node with tens of thousands of calls ends, on the release build; note the results
+	$(STAGE) "takeovers" scripts/measure/takeover
+
+tenants: test-programs ## Caps, reservations and evictions through faults, with engines of earlier releases, and 1,000 small caps
+	$(STAGE) "tenants" $(MEASURED_TESTS) --test real --filterset 'test(/^tenants::/)'
+
+two-sites: test-programs ## Two data centers of 1+1, 2+1 and 2+2 nodes fail over, restart and return under load, as root
+	$(STAGE) "two data centers" $(SLOW_PROFILE) --run-ignored only --test-threads 9 --success-output final \
+		--test real --filterset 'test(/^two_sites::/)'
+
+upgrade: test-programs ## From the newest release to this version and back, while engines of both call (UPGRADES=10)
+	$(STAGE) "upgrades" env LEASEHOLD_UPGRADES=$(UPGRADES) $(MEASURED_TESTS) --test real \
+		upgrade:: mixed_versions:: doctor::nodes_of_the_newest_release backups::a_cluster_of_release
+
+vendor-chart: $(if $(PROGRAMS),,build) ## The License Node's image and chart on a real Kubernetes, with both databases, as root (PROGRAMS=DIR)
+	$(STAGE) "the License Node's chart" tests/system/install/kubernetes/run license-node
+
+vendor-package: $(if $(PROGRAMS),,build) ## The License Node's packages under systemd, with PostgreSQL and its alerts, as root (PROGRAMS=DIR)
+	$(STAGE) "the License Node's packages" tests/system/install/machines/run license-node
+
+scenes: test-packages test-programs ## Compare history, denials and who with what engines saw, in eight scenes; part of `make chaos`
+	$(STAGE) "the witness" $(SLOW_TESTS) --test real witness:: --success-output immediate

@@ -1,9 +1,0 @@
-//! Runs the browser tests of the web dashboard, which use Chromium and real nodes. The tests
-//! themselves are in `tests/dashboard`.
-
-use crate::scripts::assert_succeeds;
-
-#[test]
-fn the_dashboard_works_in_a_browser() {
-    assert_succeeds("tests/dashboard/run", &[]);
-}

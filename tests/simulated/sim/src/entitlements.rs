@@ -1,0 +1,163 @@
+//! Random entitlements for the simulator, and the commands that bootstrap its cluster. An
+//! entitlement is the vendor's signed list of a cluster's license sets. Each new one may have more
+//! units, fewer units, or lack a set. They have these sets:
+//!
+//! | set | kind | home | features |
+//! |---|---|---|---|
+//! | `floating` | production | – | `asr.tier1`, `tts.chris` |
+//! | `second`, whose contract may end in the run | production | – | `asr.tier1` |
+//! | `eastern`, sometimes with an autonomy | production | `east` | `asr.tier1`, `cpa` |
+//! | `backup`, which covers the site `east` | backup | – | `asr.tier1`, `tts.anna` |
+//! | `ended`, whose contract has ended | production | – | `asr.tier4` |
+
+use leasehold_grantor::receipt::ReceiptKeyring;
+use leasehold_ledger::SupportedLevels;
+use leasehold_ledger::command::Command;
+use leasehold_ledger::id::{FeatureId, NodeId, SetName, SiteName};
+use leasehold_ledger::time::Moment;
+use leasehold_types::entitlement::{Date, FeatureLine, LicenseSet, SetKind, SigningKey};
+
+use crate::memory_cluster::commands::{CLUSTER, FIRST_RECEIPT_KEY};
+use crate::plan::RunPlan;
+use crate::rng::SeededRng;
+use crate::world::SimMachine;
+
+pub(crate) use crate::memory_cluster::commands::{
+    bootstrap_command, first_receipt_key, install_command, new_entitlement, node_name, parse,
+    production_set,
+};
+
+#[derive(Debug)]
+pub(crate) struct EntitlementGenerator {
+    key: SigningKey,
+    serial: u64,
+    max_units: u64,
+    /// The longest autonomy of the set `eastern`. Some entitlements have half of it, or none.
+    autonomy_s: Option<u64>,
+    /// Whether the contract of the set `second` ends with the day on which the run begins.
+    is_last_day: bool,
+}
+
+const SITES: [&str; 2] = ["east", "west"];
+
+impl EntitlementGenerator {
+    pub(crate) fn new(plan: &RunPlan) -> Self {
+        let key = SigningKey::from_bytes(&[7; 32]);
+        let is_last_day = plan.midnight_at.is_some();
+        Self { key, serial: 0, max_units: plan.max_units, autonomy_s: plan.autonomy_s, is_last_day }
+    }
+
+    pub(crate) fn site(&self, index: usize) -> SiteName {
+        parse(SITES[index % SITES.len()])
+    }
+
+    /// The features that engines ask for. A feature that is listed more often is requested more
+    /// often.
+    pub(crate) fn features(&self) -> Vec<FeatureId> {
+        let names = ["asr.tier1", "asr.tier1", "asr.tier1", "tts.chris", "tts.chris", "cpa"];
+        names.into_iter().map(parse).collect()
+    }
+
+    /// Features that engines ask for and don't get.
+    pub(crate) fn denied_features(&self) -> Vec<FeatureId> {
+        ["tts.anna", "asr.tier4", "video"].into_iter().map(parse).collect()
+    }
+
+    /// The name of the backup set.
+    pub(crate) fn backup_set(&self) -> SetName {
+        parse("backup")
+    }
+
+    /// The build date of an engine that is too new for the maintenance of all sets.
+    pub(crate) fn unmaintained_build(&self) -> Date {
+        parse("2029-01-01")
+    }
+
+    /// The first log entry: it creates the cluster, admits its nodes, and usually installs an
+    /// entitlement.
+    pub(crate) fn bootstrap_commands(
+        &mut self,
+        plan: &RunPlan,
+        machines: &[SimMachine],
+        rng: &mut SeededRng,
+    ) -> Vec<Command> {
+        let mut commands = vec![bootstrap_command(
+            &self.key,
+            plan.initial_timings,
+            SupportedLevels::THIS_BUILD.highest,
+        )];
+        commands.extend(machines.iter().map(|machine| Command::Admit {
+            node: machine.node,
+            site: machine.site.clone(),
+            name: node_name(machine.node),
+        }));
+        // Some clusters start without an entitlement.
+        if rng.chance_per_mille(900) {
+            commands.push(self.next_entitlement(rng));
+        }
+        commands
+    }
+
+    /// The command that installs an entitlement with the next serial number and random units.
+    pub(crate) fn next_entitlement(&mut self, rng: &mut SeededRng) -> Command {
+        self.serial += 1;
+        let floating = self.random_set("floating", None, &["asr.tier1", "tts.chris"], rng);
+        let mut second = self.random_set("second", None, &["asr.tier1"], rng);
+        let mut eastern = self.random_set("eastern", Some("east"), &["asr.tier1", "cpa"], rng);
+        // From one entitlement to the next, the autonomy goes from full to half to none.
+        eastern.autonomy_s = match self.serial % 3 {
+            0 => None,
+            1 => self.autonomy_s,
+            _ => self.autonomy_s.map(|seconds| seconds.div_ceil(2)),
+        };
+        if self.is_last_day {
+            second.contract_end = parse("2026-11-25");
+            second.maintenance_until = parse("2026-11-25");
+        }
+        let mut sets = vec![floating, second, eastern];
+        // A set may vanish for a while.
+        if self.serial > 1 && rng.chance_per_mille(200) {
+            sets.remove(rng.index(3));
+        }
+        let backup = self.random_set("backup", None, &["asr.tier1", "tts.anna"], rng);
+        let covers = vec![parse("east")];
+        sets.push(LicenseSet { kind: SetKind::Backup, covers, ..backup });
+        let ended = self.random_set("ended", None, &["asr.tier4"], rng);
+        let maintenance_until = parse("2026-06-30");
+        sets.push(LicenseSet { contract_end: parse("2026-06-30"), maintenance_until, ..ended });
+        install_command(&self.key, self.serial, sets)
+    }
+
+    fn random_set(
+        &self,
+        name: &str,
+        home: Option<&str>,
+        features: &[&str],
+        rng: &mut SeededRng,
+    ) -> LicenseSet {
+        let line = |feature: &&str| FeatureLine {
+            feature: parse(feature),
+            units: rng.between(1, self.max_units),
+        };
+        let lines = features.iter().map(line).collect();
+        LicenseSet { home: home.map(parse), ..production_set(name, lines) }
+    }
+}
+
+/// The commands with which an operator removes `node`, and the cluster makes a new receipt key.
+pub(crate) fn removal_commands(node: NodeId) -> [Command; 2] {
+    [Command::Remove { node }, Command::RotateReceiptKey { secret: secret_after_removal(node) }]
+}
+
+/// All keys that receipts of this cluster may ever be made with.
+pub(crate) fn receipt_keys() -> ReceiptKeyring {
+    let removals = (1..=u64::from(u8::MAX)).map(|node| secret_after_removal(NodeId(node)));
+    let secrets: Vec<_> = std::iter::once(FIRST_RECEIPT_KEY).chain(removals).collect();
+    let mut keys = ReceiptKeyring::default();
+    keys.update(CLUSTER, &secrets, Moment::default());
+    keys
+}
+
+fn secret_after_removal(removed: NodeId) -> [u8; 32] {
+    [u8::try_from(removed.0).unwrap_or(u8::MAX).wrapping_add(FIRST_RECEIPT_KEY[0]); 32]
+}

@@ -1,0 +1,92 @@
+//! Deterministic simulation testing of a whole cluster with its engines (the programs that check
+//! out licenses). The simulator drives the real state machines of `crates/rules`: the replicated ledger,
+//! the grantors that grant units to engines, and the leader's allocator, which allocates units to
+//! nodes. Everything runs in one thread. Only the simulator knows the true time.
+//!
+//! The seed determines everything: the cluster, its clocks, its network and its faults. Equal seeds
+//! give equal runs.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `plan`, `fault` | the cluster and the faults that follow from a seed |
+//! | `world`, `event` | the loop and its queue |
+//! | `clock` | true time, and the clocks that machines read |
+//! | `network`, `raft` | messages; an abstract replicated log |
+//! | `process`, `leader`, `wake` | a node: grantor, replica and allocator |
+//! | `engine`, `engine_responses`, `last_renewal` | an engine that follows the API's rules in code of its own |
+//! | `sdk` | the SDK's real state machine beside it |
+//! | `fault_injection`, `final_check` | injecting faults; the final check after the last fault |
+//! | `members`, `entitlements` | membership changes; entitlements |
+//! | `checks`, `lease_checks`, `claim_checks` | invariants that must hold at any time |
+//! | `renewal_failures`, `health` | faults that may explain a failed renewal |
+//! | `failover` | operators' orders for sites and backup sets, and when a set must be active |
+//! | `waiters` | waiting requests, which must not be denied idle units |
+//! | `event_counts`, `coverage` | counts of each kind of event, and the kinds that must occur |
+//! | `mutation`, `message_mutations`, `timing_mutations` | rules that are removed to test the simulator |
+//! | `tenants` | policies and evictions among the faults, with their checks and scenes |
+//! | `two_sites` | unlimited autonomy among the faults, with its checks |
+//! | `metering` | a simulation of billed usage, which must be counted once |
+//! | `vendor` | a simulation of 200 days with a vendor that can't always be reached |
+//! | `crowd` | a simulation of many features and calls, with the real SDK in the engines |
+//! | `service` | a simulation that counts the callers whom a fault costs their license |
+//! | `witness` | a simulation that compares the cluster's numbers with what engines saw |
+//! | `memory_cluster`, `testbed` | the simpler cluster of `machines`, on which `crowd`, `service`, `witness` and the scenes run |
+//! | `runner`, `results` | many seeds on all cores, and their results |
+//!
+//! **Not simulated:** Raft, whose guarantees are assumed; disks; wire formats.
+
+mod checks;
+mod claim_checks;
+mod clock;
+mod coverage;
+pub mod crowd;
+mod engine;
+mod engine_responses;
+mod entitlements;
+mod event;
+mod event_counts;
+mod failover;
+mod fault;
+mod fault_injection;
+mod final_check;
+mod health;
+mod last_renewal;
+mod leader;
+mod lease_checks;
+mod members;
+#[path = "../../machines/tests/machines/memory_cluster/mod.rs"]
+#[expect(dead_code, reason = "only the tests in `machines` use all of it")]
+mod memory_cluster;
+mod message_mutations;
+mod metering;
+mod mutation;
+mod network;
+mod plan;
+mod process;
+mod raft;
+mod renewal_failures;
+pub mod results;
+mod rng;
+mod runner;
+mod sdk;
+pub mod service;
+mod tenants;
+mod testbed;
+mod timing_mutations;
+mod trace;
+mod two_sites;
+pub mod vendor;
+mod waiters;
+mod wake;
+pub mod witness;
+mod world;
+
+pub use coverage::{missing_kinds, unknown_kinds};
+pub use event_counts::EventCounts;
+pub use mutation::Mutation;
+pub use runner::{
+    MAX_SEEDS, SeedReport, SeedsSummary, digest, find_detecting_seed, run, run_many,
+    run_metering_many, run_tenants_many, run_traced, run_two_sites_many,
+};
+pub use tenants::FIRST_TENANT_SEED;
+pub use two_sites::FIRST_TWO_SITE_SEED;

@@ -1,0 +1,106 @@
+//! Membership faults in the simulator: an operator removes a node, replaces one that has lost its
+//! disk, or fences one. To fence a node is to end its lease, and to keep it from opening another.
+//! Each change is a command in the replicated log, so it needs a leader.
+
+use leasehold_ledger::command::Command;
+use leasehold_ledger::id::{Epoch, NodeId};
+
+use crate::clock::{MS, TrueTime};
+use crate::entitlements::{node_name, removal_commands};
+use crate::event::{MachineIndex, SimEvent};
+use crate::fault::{FaultTarget, MembershipFault, SimFault};
+use crate::world::SimWorld;
+
+impl SimWorld {
+    /// Carries out a change, or retries it in 200 ms if there is no leader.
+    pub(crate) fn change_members(&mut self, change: MembershipFault) {
+        if self.raft.leader.is_none() {
+            self.queue.push(self.now + 200 * MS, SimEvent::Fault(SimFault::Members(change)));
+            return;
+        }
+        match change {
+            MembershipFault::Remove { machine } => self.remove_member(machine),
+            MembershipFault::Wipe { victim, downtime } => self.wipe_disk(victim, downtime),
+            MembershipFault::Fence { machine, lasts } => {
+                self.fence(machine);
+                let unfence = SimFault::Members(MembershipFault::Unfence { machine });
+                self.queue.push(self.now + lasts, SimEvent::Fault(unfence));
+            }
+            MembershipFault::Unfence { machine } => self.unfence(machine),
+        }
+    }
+
+    /// Removes a node, if at least three members remain.
+    fn remove_member(&mut self, machine: MachineIndex) {
+        let members = self.members();
+        if members.len() < 4 || !members.contains(&machine) {
+            return;
+        }
+        self.event_counts.count("fault node removed");
+        self.machines[machine].is_removed = true;
+        let node = self.machines[machine].node;
+        self.append(removal_commands(node).to_vec(), None);
+        if self.raft.leader == self.machines[machine].process {
+            self.become_leaderless();
+        }
+    }
+
+    /// A node loses its disk. The operator removes this node, and admits the machine under a new id
+    /// and the old address.
+    fn wipe_disk(&mut self, victim: FaultTarget, downtime: TrueTime) {
+        let Some(machine) = self.resolve_victim(victim) else { return };
+        let host = &self.machines[machine];
+        let has_duplicate =
+            self.machines.iter().filter(|other| other.node == host.node).count() > 1;
+        if host.process.is_none() || host.is_removed || host.is_retired || has_duplicate {
+            return;
+        }
+        self.crash(machine);
+        self.queue.push(self.now + downtime, SimEvent::Restart { machine });
+        self.event_counts.count("fault disk lost, back as a new node");
+        // The machine gets the next unused node id.
+        let old_node = self.machines[machine].node;
+        let new_node =
+            NodeId(self.machines.iter().map(|other| other.node.0).max().unwrap_or(0) + 1);
+        let host = &mut self.machines[machine];
+        host.node = new_node;
+        host.disk = Default::default();
+        host.record = None;
+        host.predecessors.clear();
+        let admit =
+            Command::Admit { node: new_node, site: host.site.clone(), name: node_name(new_node) };
+        self.append([&removal_commands(old_node)[..], &[admit]].concat(), None);
+        // Engines reach the new node at the address of the old one.
+        for engine in &mut self.engines {
+            for listed in engine.nodes.iter_mut().filter(|listed| **listed == old_node) {
+                *listed = new_node;
+            }
+        }
+    }
+
+    fn fence(&mut self, machine: MachineIndex) {
+        let Some(machine) = self.resolve_victim(FaultTarget::Machine(machine)) else { return };
+        if self.machines[machine].is_removed {
+            return;
+        }
+        let node = self.machines[machine].node;
+        // The operator says that the node is powered off only if no process runs with its id.
+        let mut same_id = self.machines.iter().filter(|other| other.node == node);
+        let powered_off = same_id.all(|other| other.process.is_none());
+        self.event_counts.count(if powered_off {
+            "fault node fenced that is off"
+        } else {
+            "fault node fenced"
+        });
+        let lease = self.raft.ledger.node(node).and_then(|record| record.lease.as_ref());
+        let epoch = lease.map_or(Epoch::default(), |lease| lease.epoch);
+        self.append(vec![Command::Fence { node, epoch, powered_off }], None);
+    }
+
+    fn unfence(&mut self, machine: MachineIndex) {
+        if let Some(machine) = self.resolve_victim(FaultTarget::Machine(machine)) {
+            let node = self.machines[machine].node;
+            self.append(vec![Command::Unfence { node }], None);
+        }
+    }
+}

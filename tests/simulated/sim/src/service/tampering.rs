@@ -1,0 +1,83 @@
+//! The mutations of the rules that keep callers served. Like all others, they change only what the
+//! state machines receive and send. The testbed calls these functions.
+
+use leasehold_client::state_machine::RpcItems;
+use leasehold_grantor::receipt::Receipt;
+use leasehold_ledger::command::{AllocationLine, Command, ListedLine};
+use leasehold_ledger::time::{Moment, Timings};
+use leasehold_ledger::{AllocationState, Claim, Ledger, NodeView, Replica};
+use leasehold_messages::LedgerOperation;
+
+use crate::entitlements::first_receipt_key;
+use crate::mutation::Mutation;
+use crate::timing_mutations::forged_freezes;
+
+/// Returns what a new leader proposes before its allocator does.
+pub(crate) fn on_election(
+    mutation: Option<Mutation>,
+    replica: &mut Replica,
+    now: Moment,
+) -> Vec<Command> {
+    if mutation == Some(Mutation::WaitCountedFromFreeze) {
+        // A snapshot does not tell when the last heartbeats were applied.
+        replica.install(replica.ledger.clone(), now);
+    }
+    if mutation != Some(Mutation::FreezeWithoutListening) {
+        return Vec::new();
+    }
+    let timings = Timings::default();
+    forged_freezes(replica, now, timings.end_lease_after_ms(), timings.lease_ms)
+}
+
+pub(crate) fn mutate_command(mutation: Option<Mutation>, command: &mut Command) {
+    if let (Some(Mutation::CallsNotListed), Command::ListCalls { lines, .. }) = (mutation, command)
+    {
+        lines.clear();
+    }
+}
+
+pub(crate) fn mutate_operation(mutation: Option<Mutation>, operation: &mut LedgerOperation) {
+    if mutation == Some(Mutation::WaitTimesNotReported) {
+        operation.requests.iter_mut().for_each(|request| request.waited_ms = 0);
+    }
+}
+
+pub(crate) fn mutate_view(mutation: Option<Mutation>, view: &mut NodeView) {
+    if mutation == Some(Mutation::AnyMovedCallFrees) {
+        view.allocations.iter_mut().for_each(|held| held.claim = Claim::Proven);
+    }
+}
+
+pub(crate) fn mutate_items(mutation: Option<Mutation>, items: &mut RpcItems) {
+    match (mutation, items) {
+        (Some(Mutation::LapsedCallsNotFirst), RpcItems::Checkout(items)) => {
+            items.iter_mut().for_each(|item| item.replaced_receipt.clear());
+        }
+        (Some(Mutation::OwnUnitsNotAwaited), RpcItems::Renew(items)) => {
+            // A call with so little time left takes a substitute at once.
+            let urgent_age_ms = Timings::default().checkout_ttl_ms * 4 / 5;
+            items.iter_mut().for_each(|item| item.age_ms = item.age_ms.max(urgent_age_ms));
+        }
+        (Some(Mutation::UnbrokenCheckinIgnored), RpcItems::Checkin(items)) => {
+            items.iter_mut().for_each(|item| item.is_unbroken = false);
+        }
+        (Some(_) | None, _) => {}
+    }
+}
+
+/// Lists a call in the name of its dead node, so that its next check-in frees units.
+pub(super) fn forged_list(receipt: &[u8]) -> Option<Command> {
+    let receipt = Receipt::open(receipt, &first_receipt_key()).ok()?;
+    let lines = receipt.lines.iter().map(|line| ListedLine {
+        checkout: receipt.checkout,
+        line: AllocationLine { allocation: line.allocation, units: line.units },
+    });
+    Some(Command::ListCalls { node: receipt.node, epoch: receipt.epoch, lines: lines.collect() })
+}
+
+/// Releases all frozen units.
+pub(super) fn forged_unfreeze(ledger: &Ledger) -> Command {
+    let frozen =
+        ledger.allocations().filter(|(_, allocation)| allocation.state != AllocationState::Live);
+    Command::Unfreeze { allocations: frozen.map(|(id, _)| *id).collect() }
+}

@@ -1,0 +1,161 @@
+//! The event loop of the service simulation. The phone lines are spread over three engines, each of
+//! which prefers another node. Callers don't wait for units.
+
+use std::collections::BTreeMap;
+
+use leasehold_client::state_machine::{CheckoutKey, NodeIndex};
+use leasehold_ledger::policy::TenantRules;
+use leasehold_ledger::units::Units;
+use leasehold_types::entitlement::FeatureLine;
+
+use super::LOADS;
+use super::faults::{CallerRecord, FaultStep, ServiceCase};
+use crate::clock::LocalClock;
+use crate::entitlements::{parse, production_set};
+use crate::event::EngineIndex;
+use crate::mutation::Mutation;
+use crate::rng::SeededRng;
+use crate::testbed::client::{CallNews, SdkClient};
+use crate::testbed::{DriverEvent, NODES, Testbed};
+
+/// One for each of [`LOADS`].
+const FEATURES: [&str; 3] = ["asr.tier1", "asr.tier2", "asr.tier3"];
+const UNITS: u64 = 100;
+/// By then, the first long calls end.
+const FAULT_AT_MS: u64 = 80_000;
+/// How long a run continues after service must be normal. It covers one more freeze.
+const AFTERMATH_MS: u64 = 35_000;
+/// The time between two calls of a line. Even without a fault, the leader may not know for 250 ms that
+/// a unit has become free at another node.
+const GAP_MS: u64 = 300;
+
+#[derive(Clone, Copy)]
+struct PhoneLine {
+    engine: EngineIndex,
+    feature: usize,
+    has_long_calls: bool,
+}
+
+enum ServiceTimer {
+    CallerArrives(PhoneLine),
+    CallEnds(PhoneLine, CheckoutKey),
+    Fault(NodeIndex, FaultStep),
+}
+
+#[derive(Default)]
+struct ServiceEngine {
+    /// The callers without an answer, and when they arrived.
+    asking: BTreeMap<CheckoutKey, (PhoneLine, u64)>,
+    running: BTreeMap<CheckoutKey, PhoneLine>,
+}
+
+pub(super) struct ServiceWorld {
+    rng: SeededRng,
+    cluster: Testbed<ServiceTimer>,
+    engines: [ServiceEngine; NODES],
+    fault_at_ms: u64,
+    end_ms: u64,
+    records: [CallerRecord; 3],
+}
+
+impl ServiceWorld {
+    pub(super) fn new(seed: u64, case: ServiceCase, mutation: Option<Mutation>) -> Self {
+        let mut rng = SeededRng::new(seed);
+        let mut cluster = new_cluster(case);
+        cluster.driver.mutation = mutation;
+        // The fault may come at any time between two heartbeats or renewals.
+        let fault_at_ms = FAULT_AT_MS + rng.below(10_000);
+        for (after_ms, node, step) in case.steps() {
+            cluster.set_timer(
+                fault_at_ms + after_ms - cluster.now_ms,
+                ServiceTimer::Fault(node, step),
+            );
+        }
+        for (feature, lines) in LOADS.into_iter().enumerate() {
+            for (number, engine) in (0..lines).zip((0..NODES).cycle()) {
+                let line = PhoneLine { engine, feature, has_long_calls: number < lines / 3 };
+                cluster.set_timer(rng.between(4_000, 20_000), ServiceTimer::CallerArrives(line));
+            }
+        }
+        for engine in 0..NODES {
+            cluster.add_engine(engine, SdkClient::new(engine, u128::from_be_bytes(rng.bytes16())));
+        }
+        let engines = Default::default();
+        let end_ms = fault_at_ms + case.normal_after_ms() + AFTERMATH_MS;
+        Self { rng, cluster, engines, fault_at_ms, end_ms, records: Default::default() }
+    }
+
+    /// Returns a record for each feature, or the first broken rule of the testbed.
+    pub(super) fn run(mut self) -> Result<[CallerRecord; 3], String> {
+        while let Some(event) = self.cluster.next_event()
+            && self.cluster.now_ms < self.end_ms
+        {
+            match event {
+                DriverEvent::Timer(timer) => self.on_timer(&timer),
+                DriverEvent::Call(engine, key, news) => self.note_news(engine, key, news),
+                DriverEvent::RpcCompleted(..) => {}
+            }
+        }
+        self.cluster.driver.violations.into_iter().next().map_or(Ok(self.records), Err)
+    }
+
+    fn on_timer(&mut self, timer: &ServiceTimer) {
+        let now_ms = self.cluster.now_ms;
+        match *timer {
+            ServiceTimer::CallerArrives(line) => {
+                let key = self.cluster.begin_call(line.engine, &[FEATURES[line.feature]], 0);
+                self.engines[line.engine].asking.insert(key, (line, now_ms));
+            }
+            ServiceTimer::CallEnds(line, key) => {
+                self.engines[line.engine].running.remove(&key);
+                self.cluster.end_call(line.engine, key);
+                self.cluster.set_timer(GAP_MS, ServiceTimer::CallerArrives(line));
+            }
+            ServiceTimer::Fault(node, step) => match step {
+                FaultStep::Stop => self.cluster.stop(node),
+                FaultStep::Kill => self.cluster.kill(node),
+                FaultStep::PowerOff => self.cluster.power_off(node),
+                FaultStep::Start => self.cluster.start(node),
+                FaultStep::SetIsolated(is_isolated) => self.cluster.set_isolated(node, is_isolated),
+            },
+        }
+    }
+
+    fn note_news(&mut self, engine: EngineIndex, key: CheckoutKey, news: CallNews) {
+        let state = &mut self.engines[engine];
+        if let (CallNews::LostLicense, Some(line)) = (news, state.running.get(&key)) {
+            self.records[line.feature].lost_calls += 1;
+        }
+        let Some((line, arrived_ms)) = state.asking.remove(&key) else { return };
+        let duration_ms = if line.has_long_calls {
+            self.rng.between(60_000, 120_000)
+        } else {
+            self.rng.between(5_000, 25_000)
+        };
+        let record = &mut self.records[line.feature];
+        if let CallNews::Licensed = news {
+            record.served_ms.extend(arrived_ms.checked_sub(self.fault_at_ms));
+            state.running.insert(key, line);
+            self.cluster.set_timer(duration_ms, ServiceTimer::CallEnds(line, key));
+        } else {
+            // A denial before the fault is just as needless.
+            record.denied_ms.push(arrived_ms.saturating_sub(self.fault_at_ms));
+            // The line stays idle instead, so that callers arrive at the same rate during a fault.
+            self.cluster.set_timer(duration_ms, ServiceTimer::CallerArrives(line));
+        }
+    }
+}
+
+/// Under a cap, the licenses are plenty, so that only the permits can run out.
+fn new_cluster(case: ServiceCase) -> Testbed<ServiceTimer> {
+    let units = if case.is_capped { 10 * UNITS } else { UNITS };
+    let lines = FEATURES.map(|feature| FeatureLine { feature: parse(feature), units });
+    let clock = LocalClock::new(0, 0);
+    let machines = [(); NODES].map(|()| ("east", clock.clone()));
+    let mut cluster = Testbed::new(clock, machines, vec![production_set("main", lines.to_vec())]);
+    if case.is_capped {
+        let cap = FEATURES.map(|feature| (parse(feature), Units::new(UNITS).unwrap_or_default()));
+        cluster.set_policy([("default", TenantRules { cap: cap.into(), ..Default::default() })]);
+    }
+    cluster
+}

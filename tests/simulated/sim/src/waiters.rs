@@ -1,0 +1,265 @@
+//! Liveness and fairness checks for checkout requests that wait for units. While the cluster is
+//! healthy, no request may be denied units that have been idle for long enough to reach its node.
+//! And no request may starve while other nodes serve requests that have waited much less.
+//!
+//! For example, a request has waited 5 s at node A, and node B serves one for the same feature
+//! after 1 s. 5 s is more than 2 × 1 s + [`OVERTAKE_MARGIN`], so A must answer its request within
+//! `max_delivery_time`.
+
+use std::collections::BTreeMap;
+
+use leasehold_ledger::id::{FeatureId, PoolId, SiteName};
+use leasehold_messages::{FeatureUnits, ResponseTicket};
+
+use crate::clock::{MS, SECOND, TrueTime};
+use crate::engine::{EngineRpc, EngineStage};
+use crate::event::{EngineIndex, ProcessIndex, RpcId};
+use crate::network::DeliveryOutcome;
+use crate::process::ReceivedRequest;
+use crate::tenants::free_at_node;
+use crate::world::SimWorld;
+
+/// The most units of one feature that a request may take, even one of a careless engine.
+const MAX_REQUEST_UNITS: u64 = 3;
+/// A request may overtake one at another node if that one has waited at most twice as long, plus
+/// this time.
+const OVERTAKE_MARGIN: TrueTime = 2 * SECOND;
+/// A request with `wait_ms = 0` is answered within this time.
+const DECISION_TIMEOUT: TrueTime = 450 * MS;
+
+/// What the simulator knows about waiting requests.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FairnessTracker {
+    /// By site and feature: since when there have been enough units for all requests, and some
+    /// more.
+    surplus_since: BTreeMap<(SiteName, FeatureId), TrueTime>,
+    /// When the first request in a node's queue was overtaken by a request at another node.
+    overtaken_at: BTreeMap<(ProcessIndex, ResponseTicket), TrueTime>,
+    /// For each process and feature: when a request was last served, and when the oldest request
+    /// for that feature had arrived.
+    last_served: BTreeMap<(ProcessIndex, FeatureId), (TrueTime, TrueTime)>,
+}
+
+impl SimWorld {
+    /// How long it takes at most to get a unit that is idle anywhere.
+    fn max_delivery_time(&self) -> TrueTime {
+        8 * self.round_trip_time() + 300 * MS
+    }
+
+    /// The time for a request to the leader, its commit and the answer.
+    fn round_trip_time(&self) -> TrueTime {
+        let network = &self.plan.network;
+        2 * network.peer_delay.max + network.commit_delay.max + 10 * MS
+    }
+
+    pub(crate) fn check_waiters(&mut self) {
+        self.update_surplus();
+        self.check_overtaken();
+    }
+
+    /// Finds the sites and features for which the idle units exceed all demand by a whole request.
+    fn update_surplus(&mut self) {
+        let idle = self.idle_units();
+        let needed = self.needed_units();
+        let ledger = &self.raft.ledger;
+        let mut surplus_since = BTreeMap::new();
+        for site in (0..self.plan.sites).map(|index| self.entitlements.site(index)) {
+            let mut free: BTreeMap<&FeatureId, u64> = BTreeMap::new();
+            for (id, pool) in ledger.pools().iter().filter(|(_, pool)| pool.reserve >= 0) {
+                if ledger.sets().check_draw(&pool.spec, &site).is_ok() {
+                    *free.entry(&pool.spec.feature).or_default() +=
+                        idle.get(id).copied().unwrap_or(0);
+                }
+            }
+            for (feature, free) in free {
+                if free >= needed.get(feature).copied().unwrap_or(0) + MAX_REQUEST_UNITS {
+                    let key = (site.clone(), feature.clone());
+                    let since = self.fairness.surplus_since.get(&key).copied().unwrap_or(self.now);
+                    surplus_since.insert(key, since);
+                }
+            }
+        }
+        self.fairness.surplus_since = surplus_since;
+    }
+
+    /// By pool: the shared units in the reserve, and free ones at healthy nodes.
+    fn idle_units(&self) -> BTreeMap<PoolId, u64> {
+        let ledger = &self.raft.ledger;
+        let reserve = |id: &PoolId| ledger.reserve(*id).get();
+        let mut idle: BTreeMap<PoolId, u64> =
+            ledger.pools().keys().map(|id| (*id, reserve(id))).collect();
+        for machine in self.members() {
+            let Some(process) = self.machines[machine].process else { continue };
+            if self.ready_since(machine).is_err() {
+                continue;
+            }
+            let report = self.processes[process].grantor.status().report;
+            for (&pool, _) in report.pools.iter() {
+                *idle.entry(pool).or_default() += free_at_node(&report, pool);
+            }
+        }
+        idle
+    }
+
+    /// By feature: the units that engines request, and those of calls whose renewal has failed,
+    /// because these calls may need substitute units.
+    fn needed_units(&self) -> BTreeMap<FeatureId, u64> {
+        let mut needed: BTreeMap<FeatureId, u64> = BTreeMap::new();
+        for engine in &self.engines {
+            match &engine.stage {
+                EngineStage::Requesting(attempt) => {
+                    for line in &attempt.item.lines {
+                        *needed.entry(line.feature.clone()).or_default() += line.units;
+                    }
+                }
+                EngineStage::Licensed(licensed) if !licensed.failed_renewals.is_empty() => {
+                    for (pool, units) in licensed.units() {
+                        let Some(pool) = self.raft.ledger.pools().get(&pool) else { continue };
+                        *needed.entry(pool.spec.feature.clone()).or_default() += units;
+                    }
+                }
+                EngineStage::Licensed(_) | EngineStage::Idle { .. } => {}
+            }
+        }
+        needed
+    }
+
+    /// Checks an `Exhausted` denial: the requested units must not have been idle for long.
+    pub(crate) fn check_exhausted_denial(
+        &mut self,
+        engine: EngineIndex,
+        rpc_id: RpcId,
+        rpc: &EngineRpc,
+    ) {
+        // Units that were idle at the last check may be in use by now.
+        self.update_surplus();
+        let EngineStage::Requesting(attempt) = &self.engines[engine].stage else { return };
+        if attempt.rpc_id != Some(rpc_id) {
+            return;
+        }
+        let elapsed = self.now - rpc.sent_at;
+        let wait = DECISION_TIMEOUT.max(attempt.item.wait_ms * MS);
+        // At its deadline, a request is denied even if units are on their way.
+        let has_timed_out = elapsed >= wait && wait < self.max_delivery_time();
+        if has_timed_out
+            || rpc.delivery != DeliveryOutcome::Delivered
+            || attempt.item.engine_build.is_some()
+        {
+            return;
+        }
+        let site = &self.machines[rpc.machine].site;
+        let delivery_time = self.max_delivery_time();
+        let has_surplus = |line: &FeatureUnits| {
+            let key = (site.clone(), line.feature.clone());
+            self.fairness
+                .surplus_since
+                .get(&key)
+                .is_some_and(|began| began + delivery_time < self.now)
+        };
+        let is_idle = attempt.item.lines.iter().all(has_surplus);
+        let is_ready = self
+            .unready_reason_since(rpc.machine, self.now.saturating_sub(delivery_time))
+            .is_none();
+        if is_idle && is_ready {
+            let lines = &attempt.item.lines;
+            let node = self.machines[rpc.machine].node;
+            self.record_violation(format!(
+                "node {node} denied {lines:?} although the units had been idle for more than {} ms",
+                delivery_time / MS
+            ));
+        }
+    }
+
+    /// Records that a node has served a request. If the first request in another node's queue needs
+    /// the same feature and has waited much longer, it must be served soon.
+    pub(crate) fn record_served(
+        &mut self,
+        process: ProcessIndex,
+        served: &ReceivedRequest,
+        pools: &[PoolId],
+    ) {
+        // Only requests for a single feature are compared.
+        let [line] = &served.lines[..] else { return };
+        // A node that was recently unhealthy may not know which requests wait at other nodes.
+        let window_start = self.now.saturating_sub(self.max_delivery_time());
+        if self.unready_reason_since(self.processes[process].machine, window_start).is_some() {
+            return;
+        }
+        self.fairness.overtaken_at.retain(|(waiting_at, _), _| *waiting_at != process);
+        // Other nodes are compared with this node's oldest request for the feature.
+        let mut oldest = served.received_at;
+        for waiting in self.processes[process].requests.values() {
+            if waiting.lines.iter().any(|other| other.feature == line.feature) {
+                oldest = oldest.min(waiting.received_at);
+            }
+        }
+        // If several units come free at the same time, the node may have served its oldest request
+        // a moment ago.
+        let key = (process, line.feature.clone());
+        if let Some(&(served_at, oldest_then)) = self.fairness.last_served.get(&key)
+            && served_at == self.now
+        {
+            oldest = oldest.min(oldest_then);
+        }
+        self.fairness.last_served.insert(key, (self.now, oldest));
+        for other in 0..self.processes.len() {
+            if other == process || !self.processes[other].is_running {
+                continue;
+            }
+            let Some((ticket, waited)) = self.longest_waiter(other, line) else { continue };
+            if waited > 2 * (self.now - oldest) + OVERTAKE_MARGIN && self.could_serve(other, pools)
+            {
+                self.event_counts.count("request overtaken by one at another node");
+                self.fairness.overtaken_at.entry((other, ticket)).or_insert(self.now);
+            }
+        }
+    }
+
+    /// Whether a new request at this node could have got these units: its site may draw them, and
+    /// no running call waits there.
+    fn could_serve(&self, process: ProcessIndex, pools: &[PoolId]) -> bool {
+        let ledger = &self.raft.ledger;
+        let state = &self.processes[process];
+        let may_draw = |id: &PoolId| {
+            let site = &self.machines[state.machine].site;
+            let pool = ledger.pools().get(id);
+            pool.is_some_and(|pool| ledger.sets().check_draw(&pool.spec, site).is_ok())
+        };
+        pools.iter().all(may_draw) && state.grantor.status().moves == 0
+    }
+
+    /// The request that has waited longest at a node, and for how long. `None` if that request
+    /// needs anything other than this line.
+    fn longest_waiter(
+        &self,
+        process: ProcessIndex,
+        line: &FeatureUnits,
+    ) -> Option<(ResponseTicket, TrueTime)> {
+        let waiting = self.processes[process]
+            .requests
+            .iter()
+            .filter(|(_, request)| !request.lines.is_empty());
+        let (ticket, oldest) = waiting.min_by_key(|(_, request)| request.received_at)?;
+        let competes =
+            oldest.lines == [line.clone()] && !self.is_capped(oldest.tenant, &oldest.lines);
+        competes.then(|| (*ticket, self.now - oldest.received_at))
+    }
+
+    /// Checks that each overtaken request is answered soon, unless a fault hits its node.
+    fn check_overtaken(&mut self) {
+        let mut overtaken = std::mem::take(&mut self.fairness.overtaken_at);
+        overtaken.retain(|(process, ticket), at| {
+            let state = &self.processes[*process];
+            let is_ready = self.unready_reason_since(state.machine, *at).is_none();
+            state.is_running && is_ready && state.requests.contains_key(ticket)
+        });
+        let starved = overtaken.iter().find(|(_, at)| **at + self.max_delivery_time() < self.now);
+        let starved = starved.map(|((process, _), at)| (self.processes[*process].node, *at / MS));
+        self.fairness.overtaken_at = overtaken;
+        if let Some((node, at_ms)) = starved {
+            self.record_violation(format!(
+                "the first request at node {node} was overtaken at {at_ms} ms, and still waits"
+            ));
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! The same scenes with a burst set. The bill must never exceed what engines have used above the bought units, and
+//! come close to it unless a fault hides calls from all nodes.
+
+use leasehold_types::entitlement::{FeatureLine, LicenseSet, SetKind};
+
+use super::judge::Judge;
+use super::scenes::{self, BACKUP_SET, FEATURE, PRODUCTION_UNITS, Scene, SceneKind};
+use crate::entitlements::{parse, production_set};
+
+/// Twice what callers want in a rush.
+const BURST_UNITS: u64 = 500;
+/// The cluster samples once a second, and the clocks of nodes are aligned only within a round trip.
+const SAMPLING_ERROR_UNIT_S: u64 = 10;
+
+/// The backup set has another feature here, because its units would be used first.
+pub(super) fn license_sets() -> Vec<LicenseSet> {
+    let mut sets = scenes::license_sets();
+    sets.iter_mut()
+        .filter(|set| set.name.as_str() == BACKUP_SET)
+        .for_each(|set| set.features[0].feature = parse("cpa"));
+    let line = FeatureLine { feature: parse(FEATURE), units: BURST_UNITS };
+    sets.push(LicenseSet { kind: SetKind::Burst, ..production_set("extra", vec![line]) });
+    sets
+}
+
+impl Judge<'_> {
+    pub(super) fn judge_burst_bill(&mut self, scene: &Scene) -> Result<(), String> {
+        let billed: u64 =
+            self.reports.burst_units.range(scene.span_ms.clone()).map(|(_, units)| units).sum();
+        let (used, held) =
+            self.truth.unit_seconds_above(PRODUCTION_UNITS, &scene.span_ms).into_inner();
+        self.counts.add(&format!("burst in {:?}: billed", scene.kind), billed);
+        self.counts.add(&format!("burst in {:?}: used", scene.kind), used);
+        // At midnight, calls of the ended contract leave the units of its renewal unused for a moment.
+        let is_known = scene.kind.is_fully_observable() && scene.kind != SceneKind::Midnight;
+        let at_least =
+            if is_known { (used * 95 / 100).saturating_sub(SAMPLING_ERROR_UNIT_S) } else { 0 };
+        let at_most = if held == 0 { 0 } else { held + SAMPLING_ERROR_UNIT_S };
+        if (at_least..=at_most).contains(&billed) {
+            return Ok(());
+        }
+        Err(format!(
+            "{billed} burst seconds are billed, expected {at_least} to {at_most}, in {scene:?}"
+        ))
+    }
+}

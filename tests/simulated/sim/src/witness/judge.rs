@@ -1,0 +1,221 @@
+//! Compares what the cluster reports with what the engines saw. A number must be right, or be marked
+//! as unknown. Marking is allowed only while a fault hides something from the nodes.
+
+use std::ops::{Range, RangeInclusive};
+
+use leasehold_history::{UseRecord, UsedUnits};
+use leasehold_ledger::id::FeatureId;
+use leasehold_messages::activity::{CallFailure, CallOutcome};
+
+use super::reports::ClusterReports;
+use super::scenes::{
+    BACKUP_UNITS, ENGINES, FEATURE, MINUTE_MS, PRODUCTION_UNITS, Scene, SceneKind,
+};
+use super::testimony::{Testimony, covers, overlaps};
+use crate::entitlements::parse;
+use crate::event_counts::EventCounts;
+use crate::testbed::engine_address;
+
+/// A killed process takes the time since its last poll with it, and outages are in whole seconds.
+const OUTAGE_PRECISION_MS: u64 = 4_000;
+/// A node without a quorum serves until its lease ends after 10 s, even if it has no free unit. The
+/// time after that is an outage only from 5 s on, and the next caller comes within 2 s.
+const MAX_PAUSE_WITH_SERVICE_MS: u64 = 17_000;
+/// A node stops counting a license 1 % of its lifetime before the engine stops using it.
+const HOLDING_PRECISION_MS: u64 = 320;
+
+pub(super) struct Judge<'a> {
+    pub(super) truth: &'a Testimony,
+    pub(super) reports: &'a ClusterReports,
+    pub(super) counts: EventCounts,
+}
+
+/// `Err` describes a wrong number.
+type Finding = Result<(), String>;
+
+impl Judge<'_> {
+    pub(super) fn judge_scene(&mut self, scene: &Scene) -> Finding {
+        self.counts.count(&format!("fault {:?}", scene.kind));
+        self.check_scene(scene).map_err(|finding| format!("{finding}, in {scene:?}"))
+    }
+
+    fn check_scene(&mut self, scene: &Scene) -> Finding {
+        for minute in scene.span_ms.start / MINUTE_MS..scene.span_ms.end / MINUTE_MS {
+            let span_ms = minute * MINUTE_MS..(minute + 1) * MINUTE_MS;
+            self.check_minute(scene, &span_ms)
+                .map_err(|finding| format!("{finding}, minute {minute}"))?;
+        }
+        for failure in [CallFailure::Denied, CallFailure::LostLicense] {
+            let (count, is_exact) = self.check_count(&scene.span_ms, failure)?;
+            let truth = self.truth.failures_in(&scene.span_ms, |call| call.failure == failure);
+            let quality = if is_exact { "exact" } else { "marked" };
+            self.counts.add(&format!("{}, {quality}: reported", name(failure)), count);
+            self.counts.add(&format!("{}, {quality}: true", name(failure)), *truth.end());
+            if is_exact {
+                self.check_denials(&scene.span_ms, failure)?;
+            }
+        }
+        self.check_outages(&scene.span_ms)
+    }
+
+    fn check_minute(&mut self, scene: &Scene, span_ms: &Range<u64>) -> Finding {
+        let is_use_known = self.check_use(scene, span_ms)?;
+        let (_, are_callers_exact) = self.check_count(span_ms, CallFailure::Denied)?;
+        let (_, are_losses_exact) = self.check_count(span_ms, CallFailure::LostLicense)?;
+        self.counts.count("minutes");
+        let must_be_known = scene.kind.is_fully_observable() || span_ms.end == scene.span_ms.end;
+        for (number, is_known) in [
+            ("use", is_use_known),
+            (name(CallFailure::Denied), are_callers_exact),
+            (name(CallFailure::LostLicense), are_losses_exact),
+        ] {
+            if must_be_known && !is_known {
+                return Err(format!("marked as unknown without a cause: {number}"));
+            }
+            self.counts.add(&format!("minutes with exact {number}"), is_known.into());
+        }
+        self.check_holders(span_ms, is_use_known)
+    }
+
+    /// Returns whether the cluster claims to know the use of the whole minute.
+    fn check_use(&self, scene: &Scene, span_ms: &Range<u64>) -> Result<bool, String> {
+        let record = self.history(span_ms);
+        let by_location = record.used.get(&parse::<FeatureId>(FEATURE));
+        let used = by_location.and_then(|used| used.get(&None)).copied().unwrap_or_default();
+        let truth = self.truth.use_in(span_ms);
+        let is_known = record.coverage_s.get(&None) == Some(&60);
+        // Calls of an ended contract may finish beside those of its renewal.
+        let in_force = units_in_force(scene.kind).max(*truth.peak.end());
+        require("peak, against the units in force", used.peak, &(0..=in_force))?;
+        let peak = with_tolerance(&truth.peak);
+        require("peak", used.peak, &if is_known { peak } else { 0..=*peak.end() })?;
+        if is_known {
+            require("average", used.unit_s / 60, &with_tolerance(&truth.average))?;
+        }
+        Ok(is_known)
+    }
+
+    /// Returns the reported count, and whether the cluster calls it exact.
+    fn check_count(
+        &self,
+        span_ms: &Range<u64>,
+        failure: CallFailure,
+    ) -> Result<(u64, bool), String> {
+        let record = self.history(span_ms);
+        let mut total = UsedUnits::default();
+        record.used.values().filter_map(|used| used.get(&None)).for_each(|used| total.add(used));
+        let (count, uncertain_s) = match failure {
+            CallFailure::Denied => (total.unlicensed_callers, record.callers.denied_uncertain_s),
+            CallFailure::LostLicense => (total.lost_calls, record.callers.lost_uncertain_s),
+        };
+        let is_whole = record.callers.recorded_s * 1_000 == span_ms.end - span_ms.start;
+        let is_exact = is_whole && uncertain_s == 0;
+        if is_exact {
+            let truth = self.truth.failures_in(span_ms, |call| call.failure == failure);
+            require(name(failure), count, &truth)?;
+        }
+        Ok((count, is_exact))
+    }
+
+    fn check_denials(&self, span_ms: &Range<u64>, failure: CallFailure) -> Finding {
+        let outcome = match failure {
+            CallFailure::Denied => CallOutcome::WentWithout,
+            CallFailure::LostLicense => CallOutcome::LostLicense,
+        };
+        (0..ENGINES).try_for_each(|engine| {
+            let wanted = (failure, outcome, Some(engine_address(engine)));
+            let rows = self.reports.denials.values().filter(|(listed_ms, call)| {
+                !call.is_abandoned
+                    && span_ms.contains(listed_ms)
+                    && (call.failure, call.outcome, call.address) == wanted
+            });
+            let truth = self
+                .truth
+                .failures_in(span_ms, |call| (call.failure, call.engine) == (failure, engine));
+            require(
+                &format!("listed {} at engine {engine}", name(failure)),
+                rows.count() as u64,
+                &truth,
+            )
+        })
+    }
+
+    /// While the use is not known, two nodes may list one call for some seconds.
+    fn check_holders(&mut self, span_ms: &Range<u64>, is_use_known: bool) -> Finding {
+        for (at_ms, holders) in self.reports.holders.range(span_ms.clone()) {
+            self.counts.count("lists of holders");
+            for engine in 0..ENGINES {
+                let listed = holders.get(&Some(engine_address(engine))).copied().unwrap_or(0);
+                let truth = self
+                    .truth
+                    .held_by(engine, &(at_ms - HOLDING_PRECISION_MS..at_ms + HOLDING_PRECISION_MS));
+                let truth = if is_use_known { truth } else { *truth.start()..=2 * truth.end() };
+                require(
+                    &format!("holdings of engine {engine} at {at_ms} ms"),
+                    listed,
+                    &with_tolerance(&truth),
+                )?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Callers come all the time, so an outage shows as a pause between two answers of serving nodes.
+    fn check_outages(&mut self, span_ms: &Range<u64>) -> Finding {
+        let outages = self.reports.outages_ms.iter().filter(|outage| overlaps(outage, span_ms));
+        for outage in outages.clone() {
+            self.counts.count("outages");
+            let inner = outage.start + OUTAGE_PRECISION_MS..outage.end - 1_000;
+            if !self.truth.pauses_ms().any(|pause| covers(&pause, &inner)) {
+                return Err(format!("outage {outage:?}: a node served in it"));
+            }
+        }
+        for pause in self.truth.pauses_ms().filter(|pause| overlaps(pause, span_ms)) {
+            let recorded = outages.clone().filter(|outage| overlaps(outage, &pause));
+            let recorded_ms: u64 = recorded.map(|outage| outage.end - outage.start).sum();
+            if pause.end - pause.start > recorded_ms + MAX_PAUSE_WITH_SERVICE_MS {
+                return Err(format!("outage {pause:?}: only {recorded_ms} ms are recorded"));
+            }
+        }
+        Ok(())
+    }
+
+    fn history(&self, span_ms: &Range<u64>) -> UseRecord {
+        let mut sum = UseRecord::default();
+        self.reports.minutes.range(span_ms.clone()).for_each(|(_, record)| sum.add(record));
+        sum
+    }
+}
+
+fn units_in_force(kind: SceneKind) -> u64 {
+    let is_backup_on_standby = matches!(
+        kind,
+        SceneKind::Rush
+            | SceneKind::NodeUnreachable
+            | SceneKind::EngineCutOff
+            | SceneKind::AnswersLost
+            | SceneKind::RenewalsLost
+            | SceneKind::EngineCrash
+    );
+    if is_backup_on_standby { PRODUCTION_UNITS } else { PRODUCTION_UNITS + BACKUP_UNITS }
+}
+
+/// Widens a range by 2 %, and by at least one unit.
+fn with_tolerance(units: &RangeInclusive<u64>) -> RangeInclusive<u64> {
+    let tolerance = (units.end() / 50).max(1);
+    units.start().saturating_sub(tolerance)..=units.end() + tolerance
+}
+
+fn require(number: &str, reported: u64, expected: &RangeInclusive<u64>) -> Finding {
+    if expected.contains(&reported) {
+        return Ok(());
+    }
+    Err(format!("{number}: the cluster reports {reported}, expected {expected:?}"))
+}
+
+fn name(failure: CallFailure) -> &'static str {
+    match failure {
+        CallFailure::Denied => "callers who went without",
+        CallFailure::LostLicense => "lost calls",
+    }
+}

@@ -1,0 +1,212 @@
+//! The plan of a run: its license sets, and the disturbance in each scene.
+//!
+//! Three sites have one node and two engines each. Engine N and engine N + 3 prefer node N, and the
+//! first of them runs the SDK.
+
+use std::ops::Range;
+
+use leasehold_client::state_machine::NodeIndex;
+use leasehold_ledger::command::Command;
+use leasehold_types::entitlement::{FeatureLine, LicenseSet, SetKind};
+
+use crate::entitlements::{parse, production_set};
+use crate::event::EngineIndex;
+use crate::rng::SeededRng;
+use crate::testbed::NODES;
+
+pub(super) const SITES: [&str; NODES] = ["east", "west", "north"];
+pub(super) const ENGINES: usize = 2 * NODES;
+pub(super) const FEATURE: &str = "asr.tier1";
+pub(super) const PRODUCTION_UNITS: u64 = 100;
+pub(super) const BACKUP_UNITS: u64 = 50;
+pub(super) const BACKUP_SET: &str = "backup";
+pub(super) const MINUTE_MS: u64 = 60_000;
+const SCENE_MS: u64 = 4 * MINUTE_MS;
+const SCENES_PER_RUN: u64 = 3;
+
+/// Consecutive seeds begin with consecutive kinds, so this many seeds have them all.
+pub const SCENE_KINDS: u64 = SceneKind::ALL.len() as u64;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SceneKind {
+    /// One contract ends, and its renewal begins.
+    Midnight,
+    /// More callers come than there are units.
+    Rush,
+    /// An operator activates the backup set in a rush, and then stands it down.
+    BackupDrill,
+    SiteDrained,
+    /// The engines of a site can't reach its node, so their calls move.
+    NodeUnreachable,
+    /// Engines reach a node, but its answers don't reach them.
+    AnswersLost,
+    /// An engine with the SDK reaches no node.
+    EngineCutOff,
+    /// An engine with the SDK reaches the nodes, but no renewal of a running call does.
+    RenewalsLost,
+    EngineCrash,
+    /// A node is killed, and starts again at once.
+    NodeRestart,
+    NodeStop,
+    SiteDown,
+    /// A site is down, and the answers of a node that takes its calls over are lost.
+    TakeoverUnanswered,
+    NodeIsolated,
+    NodeReplaced,
+    QuorumLost,
+    /// All nodes are isolated from each other.
+    FullPartition,
+    TotalOutage,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Scene {
+    pub(super) kind: SceneKind,
+    pub(super) span_ms: Range<u64>,
+    pub(super) disturbance_ms: Range<u64>,
+    /// Whether all units are in use during the disturbance, whatever its kind.
+    is_busy: bool,
+    /// The engine that the disturbance hits, or whose node it hits.
+    victim: EngineIndex,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum SceneStep {
+    SetRush(bool),
+    Order(Box<Command>),
+    SetLinkCut(EngineIndex, NodeIndex, bool),
+    LoseAnswersOf(Option<NodeIndex>),
+    LoseRenewalsOf(Option<EngineIndex>),
+    CrashEngine(EngineIndex),
+    SetIsolated(NodeIndex, bool),
+    Kill(NodeIndex),
+    Stop(NodeIndex),
+    PowerOff(NodeIndex),
+    Replace(NodeIndex),
+    Start(NodeIndex),
+}
+
+impl SceneKind {
+    const ALL: [Self; 18] = [
+        Self::Midnight,
+        Self::Rush,
+        Self::BackupDrill,
+        Self::SiteDrained,
+        Self::NodeUnreachable,
+        Self::AnswersLost,
+        Self::EngineCutOff,
+        Self::RenewalsLost,
+        Self::EngineCrash,
+        Self::NodeRestart,
+        Self::NodeStop,
+        Self::SiteDown,
+        Self::TakeoverUnanswered,
+        Self::NodeIsolated,
+        Self::NodeReplaced,
+        Self::QuorumLost,
+        Self::FullPartition,
+        Self::TotalOutage,
+    ];
+
+    /// Whether the nodes see everything that happens, so that no number may be marked as unknown.
+    pub(super) fn is_fully_observable(self) -> bool {
+        matches!(
+            self,
+            Self::Midnight
+                | Self::Rush
+                | Self::BackupDrill
+                | Self::SiteDrained
+                | Self::NodeUnreachable
+                | Self::EngineCrash
+                | Self::NodeStop
+        )
+    }
+}
+
+/// The scenes begin after a minute, in which the cluster starts.
+pub(super) fn plan_scenes(seed: u64, rng: &mut SeededRng) -> Vec<Scene> {
+    let scenes = (0..SCENES_PER_RUN).map(|number| {
+        // Only the first scene can have a midnight.
+        let index = if number == 0 { seed % SCENE_KINDS } else { rng.between(1, SCENE_KINDS - 1) };
+        let start_ms = MINUTE_MS + number * SCENE_MS;
+        let from_ms = start_ms + rng.between(15_000, 45_000);
+        Scene {
+            kind: SceneKind::ALL[usize::try_from(index).unwrap_or(0)],
+            span_ms: start_ms..start_ms + SCENE_MS,
+            disturbance_ms: from_ms..from_ms + rng.between(5_000, 70_000),
+            is_busy: rng.chance_per_mille(300),
+            victim: rng.index(ENGINES),
+        }
+    });
+    scenes.collect()
+}
+
+/// When the day ends, counted from the start of the run.
+pub(super) fn midnight_ms(scenes: &[Scene]) -> u64 {
+    let scene = scenes.iter().find(|scene| scene.kind == SceneKind::Midnight);
+    scene.map_or(60 * MINUTE_MS, |scene| scene.span_ms.start + MINUTE_MS)
+}
+
+pub(super) fn license_sets() -> Vec<LicenseSet> {
+    let set =
+        |name, units| production_set(name, vec![FeatureLine { feature: parse(FEATURE), units }]);
+    let today = parse("2026-11-25");
+    let covers = vec![parse(SITES[0])];
+    vec![
+        LicenseSet {
+            contract_end: today,
+            maintenance_until: today,
+            ..set("ending", PRODUCTION_UNITS)
+        },
+        LicenseSet { starts: parse("2026-11-26"), ..set("renewal", PRODUCTION_UNITS) },
+        LicenseSet { kind: SetKind::Backup, covers, ..set(BACKUP_SET, BACKUP_UNITS) },
+    ]
+}
+
+impl Scene {
+    /// What happens in the scene, and when.
+    pub(super) fn steps(&self) -> Vec<(u64, SceneStep)> {
+        use SceneStep::{Kill, PowerOff, Replace, SetIsolated, SetLinkCut, SetRush, Start, Stop};
+        let Range { start, end } = self.disturbance_ms;
+        let node = self.victim % NODES;
+        let during = |begin, undo| vec![(start, begin), (end, undo)];
+        let order = |command| SceneStep::Order(Box::new(command));
+        let cut =
+            |engine, node| during(SetLinkCut(engine, node, true), SetLinkCut(engine, node, false));
+        let isolate = |node| during(SetIsolated(node, true), SetIsolated(node, false));
+        let mute =
+            |node| during(SceneStep::LoseAnswersOf(Some(node)), SceneStep::LoseAnswersOf(None));
+        let kill = |node| during(Kill(node), Start(node));
+        let mut steps = match self.kind {
+            SceneKind::Midnight | SceneKind::Rush => Vec::new(),
+            SceneKind::BackupDrill => during(
+                order(Command::Activate { set: parse(BACKUP_SET), for_ms: None, is_drill: false }),
+                order(Command::StandDown { set: parse(BACKUP_SET) }),
+            ),
+            SceneKind::SiteDrained => {
+                let site = parse(SITES[node]);
+                vec![(start, order(Command::DrainSite { site, for_ms: Some(end - start) }))]
+            }
+            SceneKind::NodeUnreachable => [cut(node, node), cut(node + NODES, node)].concat(),
+            SceneKind::AnswersLost => mute(node),
+            SceneKind::EngineCutOff => (0..NODES).flat_map(|other| cut(node, other)).collect(),
+            SceneKind::RenewalsLost => {
+                during(SceneStep::LoseRenewalsOf(Some(node)), SceneStep::LoseRenewalsOf(None))
+            }
+            SceneKind::EngineCrash => vec![(start, SceneStep::CrashEngine(self.victim))],
+            SceneKind::NodeRestart => vec![(start, Kill(node)), (start + 300, Start(node))],
+            SceneKind::NodeStop => during(Stop(node), Start(node)),
+            SceneKind::SiteDown => during(PowerOff(node), Start(node)),
+            SceneKind::TakeoverUnanswered => [kill(node), mute((node + 1) % NODES)].concat(),
+            SceneKind::NodeIsolated => isolate(node),
+            SceneKind::NodeReplaced => [kill(node), vec![(end - 500, Replace(node))]].concat(),
+            SceneKind::QuorumLost => [kill(node), kill((node + 1) % NODES)].concat(),
+            SceneKind::FullPartition => (0..NODES).flat_map(isolate).collect(),
+            SceneKind::TotalOutage => (0..NODES).flat_map(kill).collect(),
+        };
+        if self.is_busy || matches!(self.kind, SceneKind::Rush | SceneKind::BackupDrill) {
+            steps.extend([(start - 10_000, SetRush(true)), (end, SetRush(false))]);
+        }
+        steps
+    }
+}

@@ -1,0 +1,324 @@
+//! The event loop of the witness simulation: callers arrive at engines, scenes disturb the cluster,
+//! and the engines write their [`Testimony`].
+
+use std::collections::BTreeMap;
+
+use leasehold_client::state_machine::{CheckoutKey, RpcAnswers};
+use leasehold_history::POLL_INTERVAL_MS;
+use leasehold_ledger::time::Timings;
+use leasehold_messages::activity::{CallFailure, RETRY_WINDOW_MS};
+use leasehold_wire::v1::{self, checkout_answer};
+
+use super::CountingMutation;
+use super::judge::Judge;
+use super::reports::{ClusterReports, MAX_POLL_DELAY_MS};
+use super::scenes::{self, ENGINES, FEATURE, SITES, Scene, SceneStep};
+use super::testimony::{FailedCall, LicenseUse, Testimony};
+use crate::clock::{LocalClock, NOON_TO_MIDNIGHT_MS, SECOND};
+use crate::event::EngineIndex;
+use crate::event_counts::EventCounts;
+use crate::rng::SeededRng;
+use crate::testbed::client::{CallNews, SdkClient};
+use crate::testbed::plain_client::PlainClient;
+use crate::testbed::{CompletedRpc, DriverEvent, NODES, SDK_TIMEOUTS, Testbed};
+
+/// With these, about 60 of the 100 units are in use. In a rush, callers want 250.
+const MAX_CALL_MS: u64 = 60_000;
+const MAX_ARRIVAL_GAP_MS: u64 = 1_000;
+const MAX_ARRIVAL_GAP_IN_RUSH_MS: u64 = 240;
+const SURVEY_INTERVAL_MS: u64 = 5_000;
+/// How long after a failure the cluster must have counted it.
+const VERDICT_DELAY_MS: u64 = RETRY_WINDOW_MS + 3_000;
+/// Ordinary quartz clocks are within this error.
+const MAX_DRIFT_PPM: u64 = 200;
+
+pub(super) type WitnessCluster = Testbed<WitnessTimer>;
+
+pub(super) enum WitnessTimer {
+    CallerArrives,
+    CallEnds(EngineIndex, CheckoutKey),
+    Scene(SceneStep),
+    Record,
+    RecordOnce,
+    Survey,
+}
+
+pub(super) struct WitnessWorld {
+    rng: SeededRng,
+    scenes: Vec<Scene>,
+    cluster: WitnessCluster,
+    /// A crashed engine is `None`, and stays down.
+    engines: Vec<Option<WitnessEngine>>,
+    is_rush: bool,
+    has_burst_set: bool,
+    testimony: Testimony,
+    reports: ClusterReports,
+}
+
+struct WitnessEngine {
+    calls: BTreeMap<CheckoutKey, CallStage>,
+    takes_callers: bool,
+}
+
+#[derive(Clone, Copy)]
+enum CallStage {
+    Asking {
+        since_ms: u64,
+    },
+    /// `license` is an index into the testimony.
+    Licensed {
+        license: usize,
+    },
+    Unlicensed,
+}
+
+impl WitnessWorld {
+    pub(super) fn new(seed: u64, mutation: Option<CountingMutation>) -> Self {
+        let mut rng = SeededRng::new(seed);
+        let scenes = scenes::plan_scenes(seed, &mut rng);
+        let new_clock = |rate_ppm, offset| {
+            let mut clock = LocalClock::new(rate_ppm, offset);
+            clock.step_wall((NOON_TO_MIDNIGHT_MS - scenes::midnight_ms(&scenes)).cast_signed());
+            clock
+        };
+        let machines = SITES.map(|site| {
+            let rate_ppm = rng.below(2 * MAX_DRIFT_PPM).cast_signed() - MAX_DRIFT_PPM.cast_signed();
+            (site, new_clock(rate_ppm, rng.below(1_000_000 * SECOND)))
+        });
+        let has_burst_set = seed >= super::FIRST_BURST_SEED;
+        let sets =
+            if has_burst_set { super::burst::license_sets() } else { scenes::license_sets() };
+        let mut cluster = Testbed::new(new_clock(0, 0), machines, sets);
+        for (at_ms, step) in scenes.iter().flat_map(Scene::steps) {
+            cluster.set_timer(at_ms - cluster.now_ms, WitnessTimer::Scene(step));
+        }
+        for timer in [WitnessTimer::CallerArrives, WitnessTimer::Record, WitnessTimer::Survey] {
+            cluster.set_timer(rng.between(3_000, 5_000), timer);
+        }
+        let mut engines = Vec::new();
+        for engine in 0..ENGINES {
+            let first_request_id = u128::from_be_bytes(rng.bytes16());
+            if engine < NODES {
+                cluster.add_engine(engine, SdkClient::new(engine, first_request_id));
+            } else {
+                cluster.add_engine(engine, PlainClient::new(engine, first_request_id));
+            }
+            engines.push(Some(WitnessEngine { calls: BTreeMap::new(), takes_callers: true }));
+        }
+        let reports = ClusterReports::new(mutation);
+        Self {
+            rng,
+            scenes,
+            cluster,
+            engines,
+            is_rush: false,
+            has_burst_set,
+            testimony: Testimony::default(),
+            reports,
+        }
+    }
+
+    /// Returns the first broken rule, and what was judged.
+    pub(super) fn run(mut self) -> (Option<String>, EventCounts) {
+        let end_ms = self.scenes.last().map_or(0, |scene| scene.span_ms.end) + VERDICT_DELAY_MS;
+        while let Some(event) = self.cluster.next_event()
+            && self.cluster.now_ms < end_ms
+        {
+            match event {
+                DriverEvent::Timer(timer) => self.on_timer(timer),
+                DriverEvent::RpcCompleted(engine, rpc) => {
+                    if self.engines[engine].is_some() && shows_service(&rpc) {
+                        self.testimony.served_at_ms.push(self.cluster.now_ms);
+                    }
+                }
+                DriverEvent::Call(engine, key, news) => self.on_news(engine, key, news),
+            }
+        }
+        let counts = EventCounts::default();
+        let mut judge = Judge { truth: &self.testimony, reports: &self.reports, counts };
+        let verdict = self.scenes.iter().try_for_each(|scene| {
+            if self.has_burst_set {
+                judge.judge_burst_bill(scene)
+            } else {
+                judge.judge_scene(scene)
+            }
+        });
+        (self.cluster.driver.violations.into_iter().next().or(verdict.err()), judge.counts)
+    }
+
+    fn on_timer(&mut self, timer: WitnessTimer) {
+        match timer {
+            WitnessTimer::CallerArrives => {
+                self.begin_call();
+                let max_gap_ms =
+                    if self.is_rush { MAX_ARRIVAL_GAP_IN_RUSH_MS } else { MAX_ARRIVAL_GAP_MS };
+                self.cluster.set_timer(self.rng.below(max_gap_ms), timer);
+            }
+            WitnessTimer::CallEnds(engine, key) => self.end_call(engine, key),
+            WitnessTimer::Scene(step) => self.perform(step),
+            WitnessTimer::Record => {
+                self.reports.record(&mut self.cluster, &mut self.rng);
+                self.cluster.set_timer(POLL_INTERVAL_MS, timer);
+            }
+            WitnessTimer::RecordOnce => self.reports.record(&mut self.cluster, &mut self.rng),
+            WitnessTimer::Survey => {
+                self.reports.survey(&self.cluster);
+                self.cluster.set_timer(SURVEY_INTERVAL_MS, timer);
+            }
+        }
+    }
+
+    fn perform(&mut self, step: SceneStep) {
+        let cluster = &mut self.cluster;
+        match step {
+            SceneStep::SetRush(is_rush) => self.is_rush = is_rush,
+            SceneStep::Order(command) => cluster.propose(vec![*command]),
+            SceneStep::SetLinkCut(engine, node, true) => {
+                cluster.driver.cut_links.extend([(engine, node)])
+            }
+            SceneStep::SetLinkCut(engine, node, false) => {
+                cluster.driver.cut_links.remove(&(engine, node));
+            }
+            SceneStep::LoseAnswersOf(node) => cluster.driver.mute_node = node,
+            SceneStep::LoseRenewalsOf(engine) => cluster.driver.engine_without_renewals = engine,
+            SceneStep::CrashEngine(engine) => self.crash_engine(engine),
+            SceneStep::SetIsolated(node, is_isolated) => cluster.set_isolated(node, is_isolated),
+            SceneStep::Kill(node) => cluster.kill(node),
+            SceneStep::Stop(node) => {
+                // A node exits once the leader has recorded the second of its stop.
+                cluster.stop_within(node, 1_200);
+                cluster.set_timer(1_100, WitnessTimer::RecordOnce);
+            }
+            SceneStep::PowerOff(node) => cluster.power_off(node),
+            SceneStep::Replace(node) => cluster.replace(node),
+            SceneStep::Start(node) => cluster.start(node),
+        }
+    }
+
+    /// During a disturbance, a few callers want a feature that was not bought.
+    fn begin_call(&mut self) {
+        let now_ms = self.cluster.now_ms;
+        let is_unlicensed = self.disturbed_scene().is_some() && self.rng.chance_per_mille(30);
+        let feature = if is_unlicensed { "tts.unsold" } else { FEATURE };
+        let wait_ms = [0, 0, 3_000, 20_000][self.rng.index(4)];
+        let engine = self.rng.index(ENGINES);
+        let Some(state) = self.engines[engine].as_mut().filter(|state| state.takes_callers) else {
+            return;
+        };
+        let key = self.cluster.begin_call(engine, &[feature], wait_ms);
+        state.calls.insert(key, CallStage::Asking { since_ms: now_ms });
+    }
+
+    fn end_call(&mut self, engine: EngineIndex, key: CheckoutKey) {
+        let Some(state) = &mut self.engines[engine] else { return };
+        if let Some(CallStage::Licensed { license }) = state.calls.get(&key) {
+            self.testimony.licenses[*license].ended_ms = self.cluster.now_ms;
+        }
+        self.cluster.end_call(engine, key);
+    }
+
+    /// The engine crashes as soon as no caller waits there. Its licenses expire within their lifetime.
+    fn crash_engine(&mut self, engine: EngineIndex) {
+        let now_ms = self.cluster.now_ms;
+        let Some(state) = &mut self.engines[engine] else { return };
+        state.takes_callers = false;
+        if state.calls.values().any(|stage| matches!(stage, CallStage::Asking { .. })) {
+            return self
+                .cluster
+                .set_timer(100, WitnessTimer::Scene(SceneStep::CrashEngine(engine)));
+        }
+        let expired_ms = now_ms + Timings::default().unfreeze_after_ms();
+        for stage in std::mem::take(&mut state.calls).into_values() {
+            if let CallStage::Licensed { license } = stage {
+                self.note_end(license, expired_ms);
+            }
+        }
+        self.engines[engine] = None;
+        self.cluster.crash_engine(engine);
+    }
+
+    fn on_news(&mut self, engine: EngineIndex, key: CheckoutKey, news: CallNews) {
+        let Some(mut state) = self.engines[engine].take() else { return };
+        let next =
+            state.calls.remove(&key).and_then(|stage| self.note_news(engine, key, stage, news));
+        state.calls.extend(next.map(|stage| (key, stage)));
+        self.engines[engine] = Some(state);
+    }
+
+    /// Returns the call's next stage, or `None` if it is over.
+    fn note_news(
+        &mut self,
+        engine: EngineIndex,
+        key: CheckoutKey,
+        stage: CallStage,
+        news: CallNews,
+    ) -> Option<CallStage> {
+        let now_ms = self.cluster.now_ms;
+        match (stage, news) {
+            (_, CallNews::Licensed) => {
+                let mut issued_ms = now_ms;
+                if let CallStage::Asking { since_ms } = stage {
+                    if self.cluster.driver.mute_node.is_some() {
+                        issued_ms = since_ms.max(now_ms - SDK_TIMEOUTS.call_ms);
+                    }
+                    let ends = WitnessTimer::CallEnds(engine, key);
+                    self.cluster.set_timer(self.rng.between(1_000, MAX_CALL_MS), ends);
+                }
+                let licenses = &mut self.testimony.licenses;
+                licenses.push(LicenseUse {
+                    engine,
+                    issued_ms,
+                    granted_ms: now_ms,
+                    ended_ms: u64::MAX,
+                    released_ms: u64::MAX,
+                });
+                return Some(CallStage::Licensed { license: licenses.len() - 1 });
+            }
+            (CallStage::Asking { since_ms }, _) => {
+                self.note_failure(engine, CallFailure::Denied, since_ms, now_ms);
+            }
+            (CallStage::Licensed { license }, CallNews::LostLicense) => {
+                // An engine stops using a license 1 % before its end.
+                self.note_end(license, now_ms + Timings::default().checkout_ttl_ms / 100);
+                self.note_failure(engine, CallFailure::LostLicense, now_ms, now_ms);
+                return Some(CallStage::Unlicensed);
+            }
+            (CallStage::Licensed { license }, _) => self.note_end(license, now_ms),
+            (CallStage::Unlicensed, _) => {}
+        }
+        None
+    }
+
+    fn note_end(&mut self, license: usize, released_ms: u64) {
+        let license = &mut self.testimony.licenses[license];
+        license.ended_ms = license.ended_ms.min(self.cluster.now_ms);
+        license.released_ms = released_ms;
+    }
+
+    /// Notes a failure that happened between two times.
+    fn note_failure(
+        &mut self,
+        engine: EngineIndex,
+        failure: CallFailure,
+        from_ms: u64,
+        until_ms: u64,
+    ) {
+        // What happens behind a partition, or while nodes are down, is learned when that ends.
+        let hiding = self.disturbed_scene().filter(|scene| !scene.kind.is_fully_observable());
+        let learned_ms = hiding.map_or(0, |scene| scene.disturbance_ms.end).max(until_ms);
+        let countable_ms = from_ms - MAX_POLL_DELAY_MS..learned_ms + VERDICT_DELAY_MS;
+        self.testimony.failures.push(FailedCall { engine, failure, countable_ms });
+    }
+
+    fn disturbed_scene(&self) -> Option<&Scene> {
+        self.scenes.iter().find(|scene| scene.disturbance_ms.contains(&self.cluster.now_ms))
+    }
+}
+
+fn shows_service(rpc: &CompletedRpc) -> bool {
+    let Ok(RpcAnswers::Checkout(answers)) = &rpc.result else { return false };
+    answers.iter().filter_map(|item| item.answer.as_ref()).any(|answer| match answer {
+        checkout_answer::Answer::Granted(_) => true,
+        checkout_answer::Answer::Denied(denied) => denied.reason() == v1::Reason::Exhausted,
+    })
+}

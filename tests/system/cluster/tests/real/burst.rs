@@ -1,0 +1,130 @@
+//! A burst set at three nodes and a License Node, from the order to the statement, through the death of the leader.
+
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use leasehold_client::{Client, Usage};
+use leasehold_cluster_tests::{
+    Cluster, ClusterSettings, EngineGroup, SOLD_UNITS, run_admin, run_cli, start_enrolled,
+    wait_until,
+};
+use leasehold_local_cluster::vendor::production_set;
+use leasehold_types::entitlement::{LicenseSet, SetKind};
+use serde_json::Value;
+
+use crate::node_ids::next_node;
+
+const FEATURE: &str = SOLD_UNITS.0;
+const BOUGHT: u64 = SOLD_UNITS.1;
+const RUSH: u64 = BOUGHT + 45;
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_statement_has_the_time_above_the_bought_units_and_no_caller_is_denied() {
+    let (mut cluster, license_node) = start_enrolled(ClusterSettings::quick(), 3, &[]).await;
+    let extra = LicenseSet {
+        kind: SetKind::Burst,
+        ..production_set("extra", None, [(FEATURE, 500)]).unwrap()
+    };
+    license_node.order_sets("season", &[extra]).unwrap();
+    let leader = cluster.leader(1).await;
+    let node = next_node(leader);
+    run_admin(&mut cluster, node, &["cloud", "sync"]).await;
+    let engines = [[1, 2, 3], [2, 3, 1], [3, 1, 2]]
+        .map(|nodes| EngineGroup::new().client(&cluster.engine_config(&nodes, "")));
+
+    let mut calls = keep_lines_busy(&engines, BOUGHT - 3, 2).await;
+    assert_eq!(month_so_far(&mut cluster, node).await["unit_seconds"], 0);
+    let failover = async {
+        wait_until("operators see burst use", TIMEOUT, async || {
+            (month_so_far(&mut cluster, node).await["unit_seconds"] != 0).then_some(())
+        })
+        .await;
+        cluster.kill_9(leader);
+    };
+    calls.extend(tokio::join!(keep_lines_busy(&engines, RUSH, 6), failover).0);
+    join_all(engines.iter().map(Client::flush)).await;
+
+    // The leader bills a second at most one checkout's lifetime later.
+    let complete_at = Instant::now() + Duration::from_secs(12);
+    let month = month_so_far(&mut cluster, node).await["period"].as_str().unwrap().to_owned();
+    let rows = wait_until("the vendor has all usage", TIMEOUT, async || {
+        (complete_at <= Instant::now()).then_some(())?;
+        run_cli(&mut cluster, node, "admin", &["cloud", "sync"]).await;
+        let statement: Value = license_node
+            .run(&["statement", "close", &month, "--dry-run", "--json"])
+            .unwrap()
+            .parse()
+            .unwrap();
+        statement["sets"].as_array().cloned()
+    })
+    .await;
+    let sum = |kind: &str, field: &str| -> f64 {
+        rows.iter().filter(|row| row["kind"] == kind).map(|row| row[field].as_f64().unwrap()).sum()
+    };
+    let (billed, recorded) = (sum("burst", "burst_seconds"), unit_seconds_above_bought(&calls));
+    println!("billed {billed} unit-seconds, and the engines have recorded {recorded:.0}");
+    assert!((billed / recorded - 1.0).abs() <= 0.05, "{rows:?}");
+    let peaks =
+        rows.iter().filter_map(|row| row["burst_peaks"].as_object()).flat_map(|days| days.values());
+    assert!(
+        peaks.filter_map(Value::as_u64).max().unwrap().abs_diff(RUSH - BOUGHT) <= 2,
+        "{rows:?}"
+    );
+    assert!(rows.iter().all(|row| row["set"].is_string()), "{rows:?}");
+    assert!(
+        sum("production", "burst_seconds") == 0.0 && sum("burst", "recognitions") > 0.0,
+        "{rows:?}"
+    );
+
+    let placed = run_admin(
+        &mut cluster,
+        node,
+        &["set", "place", "extra", "--limit", "0", "--reason", "budget"],
+    )
+    .await;
+    println!("{placed}");
+    wait_until("the burst set is off", TIMEOUT, async || {
+        engines[0].checkout(&[(FEATURE, BOUGHT + 1)]).await.err()
+    })
+    .await;
+}
+
+/// Each line makes calls of 3 to 6 s, one after the other. Returns when each call had its license.
+async fn keep_lines_busy(engines: &[Client], lines: u64, calls_each: u64) -> Vec<Range<Instant>> {
+    let lines = (0..lines).zip(engines.iter().cycle()).map(async |(line, engine)| {
+        let mut calls = Vec::new();
+        for call in 0..calls_each {
+            let guard = engine.checkout(&[(FEATURE, 1)]).await.expect("no caller is denied");
+            let began = Instant::now();
+            tokio::time::sleep(Duration::from_millis(3_000 + (line * 977 + call * 1_301) % 3_000))
+                .await;
+            guard.usage(FEATURE, Usage { recognitions: 1, ..Usage::default() });
+            calls.push(began..Instant::now());
+        }
+        calls
+    });
+    join_all(lines).await.concat()
+}
+
+fn unit_seconds_above_bought(calls: &[Range<Instant>]) -> f64 {
+    let mut changes: Vec<Instant> = calls.iter().flat_map(|call| [call.start, call.end]).collect();
+    changes.sort();
+    let above = changes.windows(2).flat_map(|span| {
+        calls
+            .iter()
+            .filter(|call| call.contains(&span[0]))
+            .skip(BOUGHT.try_into().unwrap())
+            .map(|_| span[1] - span[0])
+    });
+    above.sum::<Duration>().as_secs_f64()
+}
+
+async fn month_so_far(cluster: &mut Cluster, node: u64) -> Value {
+    let shown: Value = run_admin(cluster, node, &["set", "show", "extra", "--output", "json"])
+        .await
+        .parse()
+        .unwrap();
+    shown["set"]["burst_use"][0].clone()
+}

@@ -1,0 +1,378 @@
+//! A rolling upgrade from the newest release to the current build, with a rollback. It covers a
+//! cluster and the vendor's License Node, while engines with the SDKs of both versions make calls.
+//! No call may be lost, and no usage billed twice. Once the format level is raised, a restart may
+//! deny no caller while a unit is free, at 70, 90 or 100 % load or in an overload.
+//!
+//! After an upgrade from 0.2.0, a cluster gets the certificate for engines that verify their vendor.
+
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use leasehold_client::{CheckError, Observer as _, Use};
+use leasehold_clock::Clock;
+use leasehold_cluster_tests::phone_lines::{
+    LINE_COUNT, LINE_UNITS, LONG_CALL_MS, SHORT_CALL_MS, denials_by_load,
+};
+use leasehold_cluster_tests::{
+    CallPattern, Cluster, ClusterSettings, DenialBound, DenialJudge, EngineGroup, Release,
+    SOLD_UNITS, assert_no_loss_or_over_issue, enroll, leasehold_program, run_admin,
+    sleep_checkout_ttl, sleep_for, vendor_key, wait_for_running_calls, wait_for_started_calls,
+    wait_until,
+};
+use leasehold_local_cluster::license_node::LicenseNode;
+use leasehold_local_cluster::use_log::UseLog;
+use leasehold_local_cluster::vendor::production_set;
+use serde_json::Value;
+
+use crate::vendor_proof::{NO_CERTIFICATE, NO_PROOF, assert_passes, assert_refused};
+
+const FEATURE: &str = "asr.tier1";
+/// The engines of each version request a few more than half of these units.
+const UNITS: u64 = 40;
+/// The calls of each engine program at the same time.
+const CALLS: &str = "22";
+/// The number of new calls between two restarts.
+const CALLS_BETWEEN_RESTARTS: usize = 20;
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// `LEASEHOLD_UPGRADES` is the number of upgrades. If there are several, the cluster goes back to
+/// the release between them.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "builds an earlier release: make slow T=upgrade"]
+async fn an_upgrade_and_a_rollback_lose_no_call_and_bill_nothing_twice() {
+    let released = Release::Newest.programs();
+    let rounds = std::env::var("LEASEHOLD_UPGRADES").map_or(1, |rounds| rounds.parse().unwrap());
+    let old_program = released.join("leasehold");
+    let new_program = leasehold_program();
+    let mut cluster = Cluster::prepare(ClusterSettings::quick());
+    cluster.set_program(&old_program);
+    cluster.form(3, &entitled(UNITS)).await;
+    let folder = cluster.path("license-node");
+    let mut license_node =
+        LicenseNode::prepare(&old_program, folder.clone(), Some(&vendor_key())).unwrap();
+    license_node
+        .order_sets("PO-1", &[production_set("all", None, entitled(UNITS)).unwrap()])
+        .unwrap();
+    license_node.start(&[]).await.unwrap();
+    let address = license_node.address();
+    let code = license_node.new_activation_code().unwrap();
+    run_admin(&mut cluster, 1, &["cloud", "enrol", "--url", &license_node.url(), &code]).await;
+
+    let mut callers = JudgedCallers::start(&mut cluster, ClusterSettings::quick(), UNITS).await;
+    let use_log = Arc::clone(callers.engines.use_log());
+    let current_examples = new_program.parent().unwrap().join("examples");
+    let engines = (1..).zip([released.as_path(), &current_examples]);
+    let engines: Vec<EngineProgram> = engines
+        .map(|(index, programs)| EngineProgram::start(programs, index, &mut cluster, &use_log))
+        .collect();
+    for round in 1..=rounds {
+        // Node 2 is rolled back once in the middle of the upgrade.
+        for (id, version) in [
+            (1, &new_program),
+            (2, &new_program),
+            (2, &old_program),
+            (2, &new_program),
+            (3, &new_program),
+        ] {
+            callers.restart_below_level_4(&mut cluster, id, version).await;
+        }
+        // Operators may still have the release's program on their own machines.
+        for line in ["status", "set list", "node list", "failover status", "usage totals", "events"]
+        {
+            expect_success(&old_program, &mut cluster, line);
+        }
+        license_node.kill();
+        license_node = LicenseNode::new(address, &new_program, folder.clone()).unwrap();
+        license_node.start(&[]).await.unwrap();
+        run_admin(&mut cluster, 1, &["cloud", "sync"]).await;
+        if round < rounds {
+            for id in 1..=3 {
+                callers.restart_below_level_4(&mut cluster, id, &old_program).await;
+            }
+        }
+    }
+    callers.raise_level(&mut cluster).await;
+    for id in 1..=3 {
+        restart(&mut cluster, id, &new_program, &use_log).await;
+    }
+    callers.finish(&cluster).await;
+    let performed: u64 = engines.into_iter().map(EngineProgram::stop).sum();
+    assert_no_loss_or_over_issue(&use_log, &[(FEATURE, UNITS)]);
+    let billed = billed_recognitions(&mut cluster).await;
+    println!(
+        "{} calls; {performed} recognitions, of which {billed} are billed",
+        use_log.calls_started()
+    );
+    assert!(
+        (1..=performed).contains(&billed),
+        "{billed} recognitions are billed, {performed} were done"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "builds an earlier release: make slow T=upgrade"]
+async fn a_node_of_release_0_2_has_no_start_check_and_no_proof() {
+    let released = Release::Second.programs();
+    let mut cluster = start_released(&released, 1, &[SOLD_UNITS]).await;
+    let config = cluster.engine_config(&[1], "");
+    let address = config.endpoints[0].address.clone();
+    let check = EngineGroup::new().client(&config).check().await;
+    assert_eq!(check, Err(CheckError::Unsupported { address }));
+    assert_refused(&config, NO_PROOF).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes a minute: make slow T=upgrade"]
+async fn a_cluster_with_files_is_upgraded_and_certified_while_old_engines_call() {
+    let released = Release::Second.programs();
+    let mut cluster = start_released(&released, 3, &entitled(SOLD_UNITS.1)).await;
+    upgrade_and_certify(&released, &mut cluster, async |cluster| cluster.certify().await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes a minute: make slow T=upgrade"]
+async fn an_enrolled_cluster_is_upgraded_and_certified_while_old_engines_call() {
+    let released = Release::Second.programs();
+    let mut cluster = start_released(&released, 3, &entitled(SOLD_UNITS.1)).await;
+    let folder = cluster.path("license-node");
+    let old_program = released.join("leasehold");
+    let mut vendor =
+        LicenseNode::prepare(&old_program, folder.clone(), Some(&vendor_key())).unwrap();
+    vendor
+        .order_sets("PO-1", &[production_set("all", None, entitled(SOLD_UNITS.1)).unwrap()])
+        .unwrap();
+    vendor.start(&[]).await.unwrap();
+    enroll(&mut cluster, &vendor).await;
+    upgrade_and_certify(&released, &mut cluster, async |cluster| {
+        // The old License Node accepts the report, and ignores its request for a certificate.
+        run_admin(cluster, 1, &["cloud", "sync"]).await;
+        assert_refused(&cluster.engine_config(&[1], ""), NO_CERTIFICATE).await;
+        vendor.kill();
+        vendor = LicenseNode::new(vendor.address(), &leasehold_program(), folder).unwrap();
+        vendor.start(&[]).await.unwrap();
+        run_admin(cluster, 1, &["cloud", "sync"]).await;
+    })
+    .await;
+}
+
+/// The units of the phone lines, and `units` for the engine programs.
+fn entitled(units: u64) -> Vec<(&'static str, u64)> {
+    LINE_UNITS.into_iter().chain([(FEATURE, units)]).collect()
+}
+
+pub(crate) async fn start_released(
+    released: &Path,
+    node_count: u64,
+    features: &[(&str, u64)],
+) -> Cluster {
+    let mut cluster = Cluster::prepare(ClusterSettings::standard());
+    cluster.set_program(&released.join("leasehold"));
+    cluster.form(node_count, features).await;
+    cluster
+}
+
+/// Upgrades all nodes, raises the format level and runs `certify`, while an engine of the release
+/// makes calls. Engines with the vendor's key must use the cluster only after that.
+async fn upgrade_and_certify(
+    released: &Path,
+    cluster: &mut Cluster,
+    certify: impl AsyncFnOnce(&mut Cluster),
+) {
+    let mut callers =
+        JudgedCallers::start(cluster, ClusterSettings::standard(), SOLD_UNITS.1).await;
+    let use_log = Arc::clone(callers.engines.use_log());
+    let old_engine = EngineProgram::start(released, 1, cluster, &use_log);
+    for id in 1..=3 {
+        callers.restart_below_level_4(cluster, id, &leasehold_program()).await;
+    }
+    assert_refused(&cluster.engine_config(&[1, 2, 3], ""), NO_CERTIFICATE).await;
+    callers.raise_level(cluster).await;
+    certify(cluster).await;
+    for id in 1..=3 {
+        // This makes the old engine connect to a certified node, too.
+        restart(cluster, id, &leasehold_program(), &use_log).await;
+        let config = cluster.engine_config(&[id], "");
+        assert_passes(cluster, &config).await;
+    }
+    callers.finish(cluster).await;
+    old_engine.stop();
+    println!("{} calls, {} lost", use_log.calls_started(), use_log.calls_lost());
+    assert_no_loss_or_over_issue(&use_log, &[SOLD_UNITS]);
+}
+
+/// Callers whose denials are judged, because an [`EngineProgram`] does not print its own.
+struct JudgedCallers {
+    /// Competes with the programs for their feature. It is engine 0 of their use log.
+    engines: EngineGroup,
+    phone_lines: EngineGroup,
+    /// When the restarts at the present format level began.
+    level_from_ms: u64,
+    judge: DenialJudge,
+    settings: ClusterSettings,
+}
+
+impl JudgedCallers {
+    async fn start(cluster: &mut Cluster, settings: ClusterSettings, units: u64) -> Self {
+        let calls = CallPattern {
+            features: &[(FEATURE, 1)],
+            concurrent_calls: 2,
+            duration_range_ms: (500, 1_500),
+            wait_ms: 0,
+        };
+        let mut engines = EngineGroup::new();
+        engines.add(1, &cluster.engine_config(&[1, 2, 3], ""), calls);
+        let mut phone_lines = EngineGroup::new();
+        phone_lines.add_phone_lines(cluster);
+        wait_for_running_calls(phone_lines.use_log(), LINE_COUNT, TIMEOUT).await;
+        let mut judge = DenialJudge::new(settings.timings, &entitled(units));
+        // All lines have begun at once, and have no new callers until their first calls end.
+        judge.note_fault_since(0, DenialBound::WhileItLasts);
+        sleep_for(Duration::from_millis(SHORT_CALL_MS.0)).await;
+        Self { engines, phone_lines, level_from_ms: Clock::Steady.now(), judge, settings }
+    }
+
+    /// Below format level 4, a stopping node can't list its calls, so their units are frozen.
+    async fn restart_below_level_4(&mut self, cluster: &mut Cluster, id: u64, version: &Path) {
+        let from_ms = Clock::Steady.now();
+        restart(cluster, id, version, self.engines.use_log()).await;
+        self.judge.note_fault_since(from_ms, DenialBound::UntilCheckoutsExpire);
+    }
+
+    /// Raises the format level, and waits until the earlier restarts excuse no denial.
+    async fn raise_level(&mut self, cluster: &mut Cluster) {
+        run_admin(cluster, 1, &["cluster", "level", "--raise"]).await;
+        self.judge.wait_out_excuses().await;
+        let use_log = self.phone_lines.use_log();
+        println!("below format level 4: {}", denials_by_load(use_log, self.level_from_ms..));
+        // The load is lower while the lines of denied callers are idle.
+        let timeout = Duration::from_millis(LONG_CALL_MS.1) + TIMEOUT;
+        wait_for_running_calls(use_log, LINE_COUNT, timeout).await;
+        self.level_from_ms = Clock::Steady.now();
+    }
+
+    /// Waits for the effects of the last restart, and judges all denials.
+    async fn finish(mut self, cluster: &Cluster) {
+        sleep_checkout_ttl(&self.settings).await;
+        let denials = denials_by_load(self.phone_lines.use_log(), self.level_from_ms..);
+        println!("at the raised level: {denials}");
+        for (name, group) in [("lines", &mut self.phone_lines), ("engines", &mut self.engines)] {
+            // A failed test keeps this file.
+            group.errors().write(&cluster.path(&format!("denials-of-{name}.txt")), 0);
+            self.judge.check(group.use_log(), "after the upgrade");
+            group.stop().await;
+        }
+        assert_no_loss_or_over_issue(self.phone_lines.use_log(), &LINE_UNITS);
+    }
+}
+
+/// Restarts node `id` with this version, once some new calls have begun.
+pub(crate) async fn restart(cluster: &mut Cluster, id: u64, version: &Path, use_log: &UseLog) {
+    wait_for_started_calls(use_log, use_log.calls_started() + CALLS_BETWEEN_RESTARTS, TIMEOUT)
+        .await;
+    cluster.stop(id).await;
+    cluster.set_program(version);
+    cluster.start_node(id);
+    cluster.wait_until_ready(id).await;
+}
+
+/// Runs a command with a program that may have another version than the nodes.
+fn expect_success(program: &Path, cluster: &mut Cluster, line: &str) {
+    let mut command = Command::new(program);
+    command.args(line.split(' ')).arg("--admin").arg(cluster.layout(1).ports.admin.to_string());
+    let output = command.args(cluster.certificate_options("admin")).output().unwrap();
+    assert!(output.status.success(), "{line}: {output:?}");
+}
+
+/// The recognitions in the cluster's usage totals. Waits until the nodes' journals have none left
+/// to add.
+async fn billed_recognitions(cluster: &mut Cluster) -> u64 {
+    wait_until("all usage is in the totals", TIMEOUT, async || {
+        let totals = run_admin(cluster, 1, &["usage", "totals", "--output", "json"]).await;
+        let totals: Value = serde_json::from_str(&totals).unwrap();
+        let rows = totals["rows"].as_array().unwrap();
+        let rows = rows.iter().filter(|row| row["counter"] == "recognitions");
+        let mut aggregated = 0;
+        let mut waiting = 0;
+        for row in rows {
+            // The JSON calls the aggregated count "folded".
+            aggregated += row["folded"].as_u64().unwrap();
+            waiting += row["waiting"].as_u64().unwrap();
+        }
+        (waiting == 0).then_some(aggregated)
+    })
+    .await
+}
+
+/// A running `crates/engine/client/examples/calls.rs`, built with the SDK of one version.
+pub(crate) struct EngineProgram {
+    process: Child,
+    /// Copies the events that the program prints into the use log. Returns the number of
+    /// recognitions.
+    reader: JoinHandle<u64>,
+}
+
+impl EngineProgram {
+    fn start(programs: &Path, index: usize, cluster: &mut Cluster, use_log: &Arc<UseLog>) -> Self {
+        Self::start_with(programs, &[CALLS, FEATURE], index, cluster, use_log)
+    }
+
+    /// `load` has the program's arguments from the number of calls on.
+    pub(crate) fn start_with(
+        programs: &Path,
+        load: &[&str],
+        index: usize,
+        cluster: &mut Cluster,
+        use_log: &Arc<UseLog>,
+    ) -> Self {
+        let addresses = [1, 2, 3].map(|id| cluster.layout(id).ports.engines.to_string());
+        let mut command = Command::new(programs.join("calls"));
+        command.arg(addresses.join(",")).arg(cluster.path("certs")).args(load);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut process = command.spawn().unwrap();
+        let lines = BufReader::new(process.stdout.take().unwrap()).lines();
+        let observer = use_log.observer(index);
+        let reader = std::thread::spawn(move || {
+            let mut recognitions = 0;
+            for line in lines {
+                let line = line.unwrap();
+                let (event_kind, numbers) = line.split_once(' ').unwrap();
+                let numbers: Vec<u64> =
+                    numbers.split(' ').map(|number| number.parse().unwrap()).collect();
+                match parse_use_event(event_kind, &numbers) {
+                    Some(event) => observer.on_use(&event),
+                    None => recognitions = numbers[0],
+                }
+            }
+            recognitions
+        });
+        Self { process, reader }
+    }
+
+    /// Stops the program by closing its input, and returns the number of its recognitions.
+    pub(crate) fn stop(mut self) -> u64 {
+        drop(self.process.stdin.take());
+        let recognitions = self.reader.join().unwrap();
+        assert!(self.process.wait().unwrap().success());
+        recognitions
+    }
+}
+
+/// The event in a line of the engine program. `None`: the line has the number of recognitions.
+fn parse_use_event(event_kind: &str, numbers: &[u64]) -> Option<Use> {
+    Some(match (event_kind, numbers) {
+        ("began", &[guard, at_ms, valid_until_ms]) => {
+            let lines = vec![(FEATURE.to_owned(), 1)];
+            Use::Began { guard, lines, sent_ms: at_ms, at_ms, valid_until_ms }
+        }
+        ("extended", &[guard, at_ms, valid_until_ms]) => {
+            Use::Extended { guard, at_ms, valid_until_ms }
+        }
+        ("lapsed", &[guard, at_ms]) => Use::Lapsed { guard, at_ms },
+        ("ended", &[guard, at_ms]) => Use::Ended { guard, at_ms },
+        _ => return None,
+    })
+}
