@@ -16,12 +16,11 @@ use leasehold_grantor::EngineSlot;
 use leasehold_grantor::message::{CheckoutItem, EngineUsage, GrantorResponse};
 use leasehold_ledger::command::Command;
 use leasehold_ledger::id::{ClientId, ClusterId, FeatureId, RequestId};
+use leasehold_ledger::testing::fixture;
 use leasehold_ledger::time::Moment;
 use leasehold_messages::{DenialKind, FeatureUnits};
 use leasehold_node::actors::grantor::{Checkin, GrantorHandle, Renewal};
-use leasehold_types::entitlement::{
-    Entitlement, FORMAT, FeatureLine, LicenseSet, SetKind, SigningKey,
-};
+use leasehold_types::entitlement::{Entitlement, FeatureLine, LicenseSet, SetKind};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::network::MemoryNetwork;
@@ -328,13 +327,9 @@ impl FleetEngine {
     }
 }
 
-fn signing_key() -> SigningKey {
-    SigningKey::from_bytes(&[7; 32])
-}
-
 /// The key of the vendor, which the cluster trusts.
 pub(crate) fn vendor_key() -> [u8; 32] {
-    signing_key().verifying_key().to_bytes()
+    fixture::vendor_key().verifying_key().to_bytes()
 }
 
 pub(crate) fn feature() -> FeatureId {
@@ -374,16 +369,9 @@ fn floating_set() -> LicenseSet {
 }
 
 fn install_sets(cluster: ClusterId, sets: Vec<LicenseSet>) -> Command {
-    let entitlement = Entitlement {
-        format: FORMAT,
-        cluster,
-        serial: 1,
-        issued: parse("1970-01-01"),
-        customer: "Simulated Bank".to_owned(),
-        contact_days: 60,
-        sets,
-    };
-    Command::install_entitlement(entitlement.sign(&signing_key()))
+    let entitlement =
+        Entitlement { cluster, issued: parse("1970-01-01"), ..fixture::entitlement(1, sets) };
+    Command::install_entitlement(entitlement.sign(&fixture::vendor_key()))
 }
 
 /// Parses a constant of the simulator.

@@ -12,10 +12,11 @@ use leasehold_ledger::command::{
     AllocationAction as LedgerAction, BootstrapConfig, Command, Heartbeat,
 };
 use leasehold_ledger::id::{AllocationId, CheckoutId, ClusterId, Epoch, ProcessId};
+use leasehold_ledger::testing::fixture;
 use leasehold_ledger::units::Units;
 use leasehold_ledger::{Replica, SupportedLevels};
 use leasehold_types::entitlement::{
-    Date, Entitlement, FORMAT, FeatureLine, LicenseSet, SetKind, SigningKey,
+    Date, Entitlement, FeatureLine, LicenseSet, SetKind, SigningKey,
 };
 use stateright::{Model, Property};
 
@@ -239,15 +240,8 @@ pub(crate) fn bootstrap_commands(bounds: &ModelBounds) -> Vec<Command> {
         ..production
     };
     let has_spare = bounds.backup_units != [0, 0];
-    let entitlement = Entitlement {
-        format: FORMAT,
-        cluster,
-        serial: 1,
-        issued: parse("2026-11-25"),
-        customer: "Modelled Bank".to_owned(),
-        contact_days: 60,
-        sets: std::iter::once(production).chain(has_spare.then_some(spare)).collect(),
-    };
+    let sets = std::iter::once(production).chain(has_spare.then_some(spare)).collect();
+    let entitlement = Entitlement { cluster, ..fixture::entitlement(1, sets) };
     let config = BootstrapConfig {
         cluster,
         timings: TIMINGS,

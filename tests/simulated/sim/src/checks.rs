@@ -233,44 +233,7 @@ impl SimWorld {
                 return;
             }
             (Command::Operate { .. }, _) => "operation refused",
-            (
-                Command::Bootstrap(_)
-                | Command::Admit { .. }
-                | Command::InstallEntitlement { .. }
-                | Command::Heartbeat { .. }
-                | Command::Remove { .. }
-                | Command::RotateReceiptKey { .. }
-                | Command::RetireKeys { .. }
-                | Command::Ordered { .. }
-                | Command::Announce { .. }
-                | Command::Fence { .. }
-                | Command::Unfence { .. }
-                | Command::RecordConfiguration { .. }
-                | Command::ConfirmStopped { .. }
-                | Command::RecordBackup
-                | Command::CountBurstUse { .. }
-                | Command::RevokeCertificate { .. }
-                | Command::Holder { .. }
-                | Command::RecordMemberChange { .. }
-                | Command::SetTimings { .. }
-                | Command::CloseLease { .. }
-                | Command::RaiseLevel { .. }
-                | Command::Place { .. }
-                | Command::Activate { .. }
-                | Command::StandDown { .. }
-                | Command::DrainSite { .. }
-                | Command::ResumeSite { .. }
-                | Command::AggregateUsage { .. }
-                | Command::CountReports { .. }
-                | Command::Reopen { .. }
-                | Command::RecordOutage(_)
-                | Command::AcknowledgeOutages { .. }
-                | Command::SignIn(_)
-                | Command::Tenants(_)
-                | Command::Cloud(_)
-                | Command::SetDay { .. },
-                _,
-            ) => return,
+            _ => return,
         };
         self.event_counts.count(kind);
     }

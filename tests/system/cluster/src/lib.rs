@@ -58,8 +58,8 @@ pub use leasehold_local_cluster::layout::{NodeLayout, NodePorts};
 pub use leasehold_local_cluster::process::NodeProcess;
 pub use operator::vendor_key;
 pub use process::{
-    StartupFailure, cpu_time, exit, expect_startup_failure, expect_startup_failure_with,
-    leasehold_program, node_command,
+    ChildGuard, StartupFailure, cpu_time, exit, expect_startup_failure,
+    expect_startup_failure_with, leasehold_program, node_command,
 };
 pub use release::{ObservedBehavior, REQUIRED_PREFIX, RecordedRelease, Release, differences};
 pub use settings::{ClusterSettings, NetworkMode};

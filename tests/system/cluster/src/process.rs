@@ -12,6 +12,17 @@ const FIELDS_BEFORE_UTIME: usize = 11;
 /// The kernel reports CPU time in hundredths of a second.
 const MS_PER_TICK: u64 = 10;
 
+/// Dropping this ends the process.
+pub struct ChildGuard(pub std::process::Child);
+
+impl Drop for ChildGuard {
+    fn drop(&mut self) {
+        // An error means that the process has ended by itself.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
 /// Exit codes of `leasehold serve`, as its help documents them.
 pub mod exit {
     /// The node has failed. Its error says why.

@@ -30,7 +30,7 @@ fn home_fixture() -> GrantorFixture {
     fixture
 }
 
-fn home_fixture_with(sets: Vec<LicenseSet>) -> GrantorFixture {
+pub(super) fn home_fixture_with(sets: Vec<LicenseSet>) -> GrantorFixture {
     let mut fixture = GrantorFixture::without_lease(sets);
     // Once the node has a lease, its site is up, and the site's own sets may be granted there.
     for _ in 0..2 {

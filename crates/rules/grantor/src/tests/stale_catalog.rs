@@ -15,6 +15,7 @@ use leasehold_messages::{DenialKind, HandOverOutcome};
 use leasehold_types::entitlement::LicenseSet;
 
 use super::harness::*;
+use super::isolation::home_fixture_with;
 use crate::message::{EngineUsage, GrantorResponse};
 use crate::receipt::{ReceiptKey, ReceiptLine};
 
@@ -106,7 +107,7 @@ fn contact_has_lapsed_only_at_a_grantor_that_is_current() {
 /// The newer catalog may have another pool of the feature.
 #[test]
 fn units_are_not_exhausted_at_a_grantor_without_the_newest_catalog() {
-    let mut fixture = home_fixture(sets());
+    let mut fixture = home_fixture_with(sets());
     fixture.expect_granted(1, &[("cpa", 10)]);
     change_catalog(&mut fixture);
     let tickets = [
@@ -147,18 +148,18 @@ fn grantors_in_each_state(
     just_started.is_connected = false;
     just_started.deliver_catalog();
     let silent_for = |ms| {
-        let mut fixture = home_fixture(sets());
+        let mut fixture = home_fixture_with(sets());
         fixture.is_connected = false;
         fixture.advance(ms);
         fixture
     };
-    let mut lagging = home_fixture(sets());
+    let mut lagging = home_fixture_with(sets());
     change_catalog(&mut lagging);
     lagging.advance(AFTER_HEARTBEAT_MS);
-    let mut diverged = home_fixture(sets());
+    let mut diverged = home_fixture_with(sets());
     diverged.grantor.on_ledger_compared(diverged.now(), true);
     vec![
-        ("current", home_fixture(sets()), None),
+        ("current", home_fixture_with(sets()), None),
         ("one heartbeat is lost", silent_for(AFTER_HEARTBEAT_MS), None),
         ("just started", just_started, Some(DenialKind::NotReady)),
         ("cut off, with a lease", silent_for(3_100), Some(DenialKind::NotReady)),
@@ -166,17 +167,6 @@ fn grantors_in_each_state(
         ("the leader has a newer catalog", lagging, Some(DenialKind::NotReady)),
         ("diverged", diverged, Some(DenialKind::NotReady)),
     ]
-}
-
-/// A connected grantor with the newest catalog.
-fn home_fixture(sets: Vec<LicenseSet>) -> GrantorFixture {
-    let mut fixture = GrantorFixture::without_lease(sets);
-    // Once the node has a lease, its site is up, which changes the catalog.
-    for _ in 0..2 {
-        fixture.deliver_catalog();
-        fixture.advance(1_500);
-    }
-    fixture
 }
 
 /// Makes two newer catalogs, which the grantor does not get.

@@ -5,14 +5,14 @@
 //! `leasehold-attack` against the node, and checks the effect on the engines' calls, on the node's
 //! lease and on its memory.
 
-use std::process::{Child, Command};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use leasehold_cluster_tests::{
-    CallPattern, Cluster, ClusterSettings, EngineGroup, assert_no_loss_or_over_issue, cpu_time,
-    http_get, parse_metric, sleep_for, wait_for_running_calls,
+    CallPattern, ChildGuard, Cluster, ClusterSettings, EngineGroup, assert_no_loss_or_over_issue,
+    cpu_time, http_get, parse_metric, sleep_for, wait_for_running_calls,
 };
 use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
 use leasehold_transport::{Identity, Role};
@@ -63,24 +63,16 @@ struct NodeExtremes {
 pub(crate) static SERIAL_LOCK: Mutex<()> = Mutex::const_new(());
 
 /// A running `leasehold-attack`. Dropping this ends the process.
-pub(crate) struct AttackProcess(Child);
+pub(crate) struct AttackProcess(ChildGuard);
 
 impl AttackProcess {
     pub(crate) fn spawn(arguments: &[&str]) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_leasehold-attack"));
-        Self(command.args(arguments).spawn().expect("the program can be run"))
+        Self(ChildGuard(command.args(arguments).spawn().expect("the program can be run")))
     }
 
     pub(crate) fn is_running(&mut self) -> bool {
-        self.0.try_wait().expect("a child").is_none()
-    }
-}
-
-impl Drop for AttackProcess {
-    fn drop(&mut self) {
-        // An error means that the process has ended by itself.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        self.0.0.try_wait().expect("a child").is_none()
     }
 }
 

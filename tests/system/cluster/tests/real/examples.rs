@@ -55,7 +55,7 @@ impl ExampleEngine {
         nodes: [u64; 3],
         call_seconds: u64,
     ) -> Option<Self> {
-        if !is_prepared(language) {
+        if !is_prepared(&format!("{language}-example")) {
             println!("skipped: run `examples/{language}/run --prepare` first, as `make test` does");
             return None;
         }
@@ -108,11 +108,11 @@ fn example_folder(language: &str) -> PathBuf {
 }
 
 /// Whether `examples/LANGUAGE/run --prepare` has installed what the engine needs.
-fn is_prepared(language: &str) -> bool {
+pub(crate) fn is_prepared(tool: &str) -> bool {
     let cache = std::env::var_os("XDG_CACHE_HOME")
         .map(PathBuf::from)
         .or_else(|| std::env::home_dir().map(|home| home.join(".cache")));
-    let installed = format!("leasehold/{language}-example/installed");
+    let installed = format!("leasehold/{tool}/installed");
     cache.is_some_and(|cache| cache.join(installed).exists())
 }
 

@@ -2,7 +2,7 @@
 //! its certificate and the ids from its data directory, and send requests that a correct node would
 //! not send. The receiver must reject them, and no election may follow.
 
-use std::net::SocketAddr;
+use crate::strangers::channel;
 use std::time::Duration;
 
 use leasehold_cluster_tests::{Cluster, ClusterSettings, NodeLayout, fetch_metric, wait_until};
@@ -14,7 +14,7 @@ use leasehold_wire::internal::v1 as internal;
 use leasehold_wire::internal::v1::membership_client::MembershipClient;
 use leasehold_wire::internal::v1::raft_client::RaftClient;
 use tonic::Code;
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
+use tonic::transport::{Certificate, ClientTlsConfig};
 
 const ENTITLED: [(&str, u64); 1] = [("asr.tier1", 10)];
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -191,9 +191,4 @@ fn peer_header(from: &MemberCredentials, to: &MemberCredentials) -> internal::He
         from_incarnation: from.incarnation.clone().into(),
         to_incarnation: to.incarnation.clone().into(),
     }
-}
-
-fn channel(address: SocketAddr, tls: ClientTlsConfig) -> Channel {
-    let endpoint = Endpoint::from_shared(format!("https://{address}")).unwrap();
-    endpoint.timeout(Duration::from_secs(10)).tls_config(tls).unwrap().connect_lazy()
 }

@@ -14,7 +14,7 @@ const ENTITLED: [(&str, u64); 2] = [("asr.tier1", 10), ("tts.chris", 10)];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_engine_in_python_confirms_every_api_guarantee_over_tls() {
-    if !is_python_prepared() {
+    if !crate::examples::is_prepared("python") {
         return println!(
             "skipped: run `tests/system/python/run --prepare` first, as `make test` does"
         );
@@ -33,7 +33,7 @@ async fn an_engine_in_python_confirms_every_api_guarantee_over_tls() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_in_python_reads_the_test_vectors_and_enrolls_with_the_vendor() {
-    if !is_python_prepared() {
+    if !crate::examples::is_prepared("python") {
         return println!(
             "skipped: run `tests/system/python/run --prepare` first, as `make test` does"
         );
@@ -92,12 +92,4 @@ async fn promtool_accepts_the_metrics_that_curl_reads() {
 fn python_runner() -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(3).unwrap();
     root.join("tests/system/python/run")
-}
-
-/// Whether `tests/system/python/run --prepare` has installed what the engines need.
-fn is_python_prepared() -> bool {
-    let cache = std::env::var_os("XDG_CACHE_HOME")
-        .map(PathBuf::from)
-        .or_else(|| std::env::home_dir().map(|home| home.join(".cache")));
-    cache.is_some_and(|cache| cache.join("leasehold/python/installed").exists())
 }

@@ -9,10 +9,10 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use leasehold_cluster_tests::{Cluster, ClusterSettings, http_get, wait_until};
+use leasehold_cluster_tests::{ChildGuard, Cluster, ClusterSettings, http_get, wait_until};
 use leasehold_local_cluster::ports::free_address;
 use serde_json::Value;
 
@@ -133,7 +133,7 @@ pub(crate) fn shipped_config(cluster: &mut Cluster, alertmanager: SocketAddr) ->
 
 /// A running Prometheus. Dropping this ends the process.
 pub(crate) struct Prometheus {
-    child: Child,
+    _child: ChildGuard,
     address: SocketAddr,
 }
 
@@ -157,7 +157,7 @@ impl Prometheus {
             .expect(
                 "there is no `prometheus` on the PATH: run this through `scripts/tools/test-tools`",
             );
-        let prometheus = Self { child, address };
+        let prometheus = Self { _child: ChildGuard(child), address };
         wait_until("Prometheus is ready", TIMEOUT, async || {
             http_get(address, "/-/ready").await.filter(|(status, _)| *status == 200)
         })
@@ -204,14 +204,6 @@ impl Prometheus {
         let (status, body) = http_get(self.address, path).await?;
         assert_eq!(status, 200, "{path}: {body}");
         Some(serde_json::from_str(&body).expect("JSON"))
-    }
-}
-
-impl Drop for Prometheus {
-    fn drop(&mut self) {
-        // An error means that the process has ended by itself.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

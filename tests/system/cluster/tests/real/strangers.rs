@@ -212,7 +212,7 @@ async fn slow_handshake(address: SocketAddr) -> Duration {
     started_at.elapsed()
 }
 
-fn channel(address: SocketAddr, tls: ClientTlsConfig) -> Channel {
+pub(crate) fn channel(address: SocketAddr, tls: ClientTlsConfig) -> Channel {
     let endpoint = Endpoint::from_shared(format!("https://{address}")).unwrap();
     endpoint.timeout(Duration::from_secs(10)).tls_config(tls).unwrap().connect_lazy()
 }

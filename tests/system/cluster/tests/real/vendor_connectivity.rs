@@ -8,11 +8,12 @@ use std::fs::{self, Permissions};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use leasehold_cluster_tests::{
-    Cluster, ClusterSettings, NodeProcess, run_admin, run_cli, start_enrolled, wait_until,
+    ChildGuard, Cluster, ClusterSettings, NodeProcess, run_admin, run_cli, start_enrolled,
+    wait_until,
 };
 use leasehold_ledger::id::NodeId;
 use leasehold_local_cluster::ca::{
@@ -248,7 +249,7 @@ const ACCESS_LOG: &str = "access.log";
 
 /// A running proxy. Dropping this ends its process.
 pub(crate) struct ProxyProcess {
-    process: Child,
+    _process: ChildGuard,
     pub(crate) address: SocketAddr,
     /// Files that any user of this machine may read.
     public_dir: Option<TempDir>,
@@ -298,7 +299,7 @@ impl ProxyProcess {
         public_dir: Option<TempDir>,
     ) -> Self {
         let quiet = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        let proxy = Self { process: quiet.spawn().unwrap(), address, public_dir };
+        let proxy = Self { _process: ChildGuard(quiet.spawn().unwrap()), address, public_dir };
         wait_until("the proxy listens", TIMEOUT, async || TcpStream::connect(address).await.ok())
             .await;
         proxy
@@ -307,13 +308,6 @@ impl ProxyProcess {
     /// The log of a squid.
     fn log_path(&self) -> PathBuf {
         self.public_dir.as_ref().unwrap().path().join(ACCESS_LOG)
-    }
-}
-
-impl Drop for ProxyProcess {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 

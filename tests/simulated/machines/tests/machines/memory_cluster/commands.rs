@@ -4,10 +4,9 @@ use leasehold_grantor::receipt::ReceiptKey;
 use leasehold_ledger::Level;
 use leasehold_ledger::command::{BootstrapConfig, Command};
 use leasehold_ledger::id::{ClusterId, NodeId, NodeName};
+use leasehold_ledger::testing::fixture;
 use leasehold_ledger::time::Timings;
-use leasehold_types::entitlement::{
-    Entitlement, FORMAT, FeatureLine, LicenseSet, SetKind, SigningKey,
-};
+use leasehold_types::entitlement::{Entitlement, FeatureLine, LicenseSet, SetKind, SigningKey};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId([0x5a; 16]);
 /// The first key that authenticates receipts.
@@ -33,15 +32,8 @@ pub(crate) fn install_command(key: &SigningKey, serial: u64, sets: Vec<LicenseSe
 }
 
 pub(crate) fn new_entitlement(serial: u64, sets: Vec<LicenseSet>) -> Entitlement {
-    Entitlement {
-        format: FORMAT,
-        cluster: CLUSTER,
-        serial,
-        issued: parse("2026-11-25"),
-        customer: "Simulated Bank".to_owned(),
-        contact_days: 60,
-        sets,
-    }
+    let customer = "Simulated Bank".to_owned();
+    Entitlement { cluster: CLUSTER, customer, ..fixture::entitlement(serial, sets) }
 }
 
 /// A production set without a home.

@@ -3,10 +3,10 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 
-use leasehold_cluster_tests::{Cluster, ClusterSettings, run_admin, wait_until};
+use leasehold_cluster_tests::{ChildGuard, Cluster, ClusterSettings, run_admin, wait_until};
 use leasehold_local_cluster::ports::free_address;
 
 use serde_json::Value;
@@ -19,7 +19,7 @@ use crate::prometheus::{
 pub(super) struct OnCall {
     pub(super) cluster: Cluster,
     pub(super) prometheus: Prometheus,
-    alertmanager: Child,
+    alertmanager: ChildGuard,
     notifications: Arc<Mutex<Vec<Value>>>,
     dashboard: SocketAddr,
 }
@@ -57,13 +57,14 @@ impl OnCall {
             .stdin(Stdio::null())
             .spawn()
             .expect("there is no `prometheus-alertmanager` on the PATH: run `make slow T=pages`");
+        let alertmanager = ChildGuard(alertmanager);
         let mut on_call = Self { cluster, prometheus, alertmanager, notifications, dashboard };
         on_call
             .wait_for(
                 "sum(leasehold_ready) == 3 and on () job:leasehold_callers_went_without_total:max",
             )
             .await;
-        assert!(on_call.alertmanager.try_wait().unwrap().is_none(), "Alertmanager has ended");
+        assert!(on_call.alertmanager.0.try_wait().unwrap().is_none(), "Alertmanager has ended");
         on_call.sign_in().await;
         on_call
     }
@@ -122,14 +123,6 @@ impl OnCall {
             .args(arguments)
             .current_dir(self.cluster.path(""));
         String::from_utf8(curl.output().unwrap().stdout).unwrap()
-    }
-}
-
-impl Drop for OnCall {
-    fn drop(&mut self) {
-        // An error means that the process has ended by itself.
-        let _ = self.alertmanager.kill();
-        let _ = self.alertmanager.wait();
     }
 }
 
