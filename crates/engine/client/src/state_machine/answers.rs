@@ -73,7 +73,10 @@ impl ClientMachine {
             Err(_) if is_aborted => link.detector.on_failure(rpc_id),
             Err(failure) => {
                 link.detector.on_failure(rpc_id);
-                link.last_failure = Some(failure.detail.clone());
+                let former = link.last_failure.replace(failure.detail.clone());
+                if let Some(former) = former.filter(|former| is_ping && *former != failure.detail) {
+                    self.update_outage(&former, &failure.detail);
+                }
                 self.router.on_failure(now_ms, node, sent_ms);
                 self.on_report_ended(now_ms, rpc_id, None);
                 for key in keys {

@@ -1,5 +1,6 @@
 //! Sends the pings that the router asks for, and resumes the work that has waited for a node.
 
+use super::session::SessionStage;
 use super::{CheckoutKey, ClientMachine, NodeLink, RpcItems};
 use crate::router::{NodeIndex, NodeState, Router};
 
@@ -65,6 +66,17 @@ impl ClientMachine {
     /// The error for a request that has found no node to ask.
     pub(super) fn describe_outage(&self) -> String {
         self.last_failure().unwrap_or("no license server has answered a ping").to_owned()
+    }
+
+    /// A later ping may say more than the failure that a waiting checkout has noted.
+    pub(super) fn update_outage(&mut self, former: &str, newer: &str) {
+        for session in self.sessions.values_mut() {
+            if let SessionStage::Asking(asking) = &mut session.stage
+                && asking.last_failure.as_deref() == Some(former)
+            {
+                asking.last_failure = Some(newer.to_owned());
+            }
+        }
     }
 
     /// Why the first node that fails does so.

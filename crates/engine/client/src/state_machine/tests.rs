@@ -513,6 +513,20 @@ fn a_checkout_that_no_node_can_serve_ends_at_its_deadline_with_the_last_denial()
 }
 
 #[test]
+fn a_waiting_checkout_names_what_later_pings_have_found() {
+    let mut machine = machine_with_nodes(1);
+    machine.checkout(1_000, checkout_request()).unwrap();
+    for now_ms in 1_000..=6_000 {
+        machine.tick(now_ms);
+        for call in machine.take_calls() {
+            let detail = if now_ms < 2_000 { "closed" } else { "expects TLS" }.to_owned();
+            machine.on_call_ended(now_ms, call.id, Err(RpcFailure { was_not_done: true, detail }));
+        }
+    }
+    assert!(format!("{:?}", machine.take_notices()).contains("expects TLS"));
+}
+
+#[test]
 fn a_checkout_that_no_node_answers_ends_at_its_deadline_and_names_the_last_error() {
     let mut machine = machine_with_nodes(1);
     machine.checkout(1_000, checkout_request()).unwrap();
