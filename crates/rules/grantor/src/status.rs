@@ -92,6 +92,8 @@ pub struct GrantorStatus {
     pub counters: GrantorCounters,
     /// When the node has last served. `None` while it serves, or if it never did.
     pub last_service: Option<std::ops::Range<Moment>>,
+    /// The lease whose planned stop is in the activity log. A node that could not grant logs none.
+    pub logged_stop: Option<Epoch>,
 }
 
 impl GrantorStatus {
@@ -126,6 +128,7 @@ impl Grantor {
     #[must_use]
     pub fn status(&self) -> GrantorStatus {
         GrantorStatus {
+            logged_stop: self.activity.logged_stop,
             epoch: self.lease.epoch(),
             last_service: self.activity.last_service(),
             grant_until: self.lease.grant_until(),

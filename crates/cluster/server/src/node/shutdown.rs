@@ -8,8 +8,8 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use leasehold_actor::{ActorFailure, CancellationToken};
+use leasehold_ledger::HolderStep;
 use leasehold_ledger::command::Command;
-use leasehold_ledger::{CLAIMS_LEVEL, HolderStep};
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::config::NodeConfig;
 use leasehold_node::member::Member;
@@ -110,15 +110,9 @@ async fn prepare_to_stop(Member { grantor, membership, context, .. }: &Member) {
     membership.mark_stopping();
     // Without a quorum, the home of a resident backup set activates it by itself.
     let _ = tokio::time::timeout(LEASE_CLOSE_TIMEOUT, announce_stop(context)).await;
-    let epoch = context.consensus.read(|replica| {
-        replica
-            .ledger
-            .connected_epoch(context.node)
-            .filter(|_| replica.ledger.level() >= CLAIMS_LEVEL)
-    });
     let is_closed = give_up_lease(context, grantor.retire().await.unwrap_or_default()).await;
     context.journal.flush().await;
-    if let Some(epoch) = epoch.filter(|_| is_closed) {
+    if is_closed && let Some(epoch) = grantor.status().await.logged_stop {
         let recorded = context.history.wait_until_stop_is_recorded(context.node, epoch);
         let _ = tokio::time::timeout(RECORD_TIMEOUT, recorded).await;
     }

@@ -39,6 +39,7 @@ pub struct ActivityLog {
     standing_expires_at: Moment,
     leased_since: Moment,
     service: Service,
+    pub(crate) logged_stop: Option<Epoch>,
 }
 
 /// Whether the node serves callers. `began_at` spans gaps that are too short for an outage.
@@ -165,6 +166,7 @@ impl ActivityLog {
             self.drop_calls(now);
         }
         self.push(now, Activity::Stopped { epoch, calls: calls.unwrap_or_default() });
+        self.logged_stop = Some(epoch);
         self.pools.clear();
     }
 
