@@ -1,5 +1,5 @@
 // What leasehold.hpp adds to the C library: ownership and exceptions. The argument is the address
-// of a node that grants everything. tests/system/conformance/packages tries TLS and the vendor's key.
+// of a node that grants everything. tests/system/conformance/packages tries TLS and proofs.
 #include "leasehold.hpp"
 
 #include <cassert>

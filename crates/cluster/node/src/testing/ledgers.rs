@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap is how a test helper fails its test")]
 
-use leasehold_ledger::command::{BootstrapConfig, Command};
+use leasehold_ledger::command::{BootstrapConfig, Command, CommandOutcome};
 use leasehold_ledger::id::{Epoch, NodeId};
 use leasehold_ledger::testing::fixture;
 use leasehold_ledger::units::Units;
@@ -13,7 +13,7 @@ use leasehold_types::entitlement::{LicenseSet, SetKind};
 
 use crate::peers::{AgedReport, NodeReports};
 
-pub use fixture::{CLUSTER, apply_ok as apply, install as install_command};
+pub use fixture::{CLUSTER, install as install_command};
 
 /// A cluster on 2026-12-20. Each node has a live lease; `sites` has the site of node 1, 2 and so
 /// on.
@@ -106,4 +106,10 @@ pub fn freeze(ledger: &mut Ledger, node: NodeId) {
     let (_, lease) = ledger.leases().find(|(id, _)| *id == node).unwrap();
     let freeze = Command::Freeze { node, epoch: lease.epoch, seq: lease.seq, silent_ms: 20_000 };
     apply(ledger, &freeze);
+}
+
+/// Applies a command, and panics if the ledger refuses it.
+pub fn apply(ledger: &mut Ledger, command: &Command) {
+    let outcome = ledger.apply(command);
+    assert!(!matches!(outcome, CommandOutcome::Refused(_)), "{command:?}: {outcome:?}");
 }

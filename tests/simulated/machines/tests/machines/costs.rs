@@ -401,7 +401,7 @@ impl MeasuredLeader<'_> {
         let applied = Some(ledger.checkpoint());
         let since = ledger.version();
         let heartbeat = |(node, lease): (NodeId, &leasehold_ledger::LeaseRecord)| {
-            let report = GrantorReport { pools: pools(node).into(), ..GrantorReport::default() };
+            let report = GrantorReport { pools: pools(node), ..GrantorReport::default() };
             HeartbeatRequest {
                 node,
                 epoch: lease.epoch,

@@ -532,7 +532,7 @@ pub(super) fn grantor_report() -> impl Strategy<Value = GrantorReport> {
         number(),
     )
         .prop_map(|(pools, waiting, running)| GrantorReport {
-            pools: pools.into(),
+            pools,
             denied: waiting.clone(),
             waiting,
             running,

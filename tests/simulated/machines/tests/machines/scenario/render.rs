@@ -84,7 +84,7 @@ pub(crate) fn grantor(name: &str, now: Moment, status: Option<GrantorStatus>) ->
         (Some(epoch), _) => format!("epoch {epoch}, not granting"),
         (None, _) => "no lease".into(),
     };
-    let free: u64 = status.report.pools.iter().map(|(_, usage)| usage.free).sum();
+    let free: u64 = status.report.pools.values().map(|usage| usage.free).sum();
     let GrantorStatus { running, waiting, .. } = status;
     format!("{name}: {lease}, {running} running, {waiting} waiting, {free} units free")
 }
