@@ -69,7 +69,8 @@ async fn alerts_on_licenses_fire_at_a_real_node_and_resolve() {
     monitored.cluster.install_sets(set_with_renewal(&set_ending_in(300), 10).to_vec()).await;
     monitored.expect_alerts("it ends in ten days, and another set replaces its units", &[]).await;
     monitored.cluster.install_sets(vec![set_ending_in(-1)]).await;
-    let contract_ended_alerts = ["LeaseholdSetEnded", "LeaseholdSetEnds"];
+    // It was the only set, so no node can grant.
+    let contract_ended_alerts = ["LeaseholdNoService", "LeaseholdSetEnded", "LeaseholdSetEnds"];
     monitored.expect_alerts("the contract ended yesterday", &contract_ended_alerts).await;
 }
 
