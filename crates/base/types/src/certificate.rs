@@ -63,7 +63,10 @@ impl PeerCertificate {
 
 /// The steps that replace an authority. All nodes must have the result of one step before any gets
 /// that of the next.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum_macros::IntoStaticStr,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum RotationStep {
     /// Trusts a new authority beside the old one.
     Add,
@@ -87,11 +90,7 @@ impl RotationStep {
     /// The name in `leasehold certs rotate`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Add => "add",
-            Self::Switch => "switch",
-            Self::Retire => "retire",
-        }
+        self.into()
     }
 }
 

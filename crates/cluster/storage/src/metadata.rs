@@ -53,12 +53,14 @@ const DEVELOPMENT_TITLE: &str = "leasehold development directory";
 ///    └────────────▶ Joining ─────────────────────────────────────────────┘
 ///          join                the leader's response, or its first entries
 /// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum_macros::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum MembershipState {
     /// The node belongs to no cluster.
     Fresh,
     /// The node is bootstrapping this cluster. If that is interrupted, the node resumes it, and
     /// never bootstraps another cluster.
+    #[strum(serialize = "founding")]
     Bootstrapping {
         cluster: ClusterId,
         generation: Generation,
@@ -300,12 +302,7 @@ impl MembershipState {
 
     /// The state's name in the metadata file, which says `founding` for bootstrapping.
     fn name(&self) -> &'static str {
-        match self {
-            Self::Fresh => "fresh",
-            Self::Bootstrapping { .. } => "founding",
-            Self::Joining { .. } => "joining",
-            Self::Member { .. } => "member",
-        }
+        self.into()
     }
 
     fn from_parts(

@@ -61,7 +61,8 @@ pub fn node_role_label(role: NodeRole) -> Option<String> {
 }
 
 /// The state of a site. The API has no such value: it follows from the leases of the site's nodes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum_macros::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum SiteState {
     /// At least one node has a live lease.
     Up,
@@ -90,12 +91,7 @@ impl SiteState {
     /// The same word on the command line and on the dashboard.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Up => "up",
-            Self::Silent => "silent",
-            Self::Down => "down",
-            Self::Drained => "drained",
-        }
+        self.into()
     }
 }
 

@@ -173,7 +173,7 @@ pub struct Ledger {
     #[serde(default, skip_serializing_if = "is_default")]
     tenants: TenantState,
     #[serde(default, skip_serializing_if = "is_default")]
-    holders: BTreeMap<NodeId, leases::unlimited::HolderRecord>,
+    holders: leases::holders::HolderTable,
     #[serde(default, skip_serializing_if = "is_default")]
     revoked_certificates: BTreeSet<CertificateId>,
 }

@@ -12,6 +12,8 @@ use leasehold_types::entitlement::{
 use leasehold_types::limits::CONTACT_DAYS_MIN;
 use leasehold_types::names::ClusterId;
 
+const WRONG_DATE: &str = "this machine's date is out of range";
+
 /// Generates a vendor key. Only clusters that are bootstrapped with it trust it.
 ///
 /// # Errors
@@ -35,7 +37,7 @@ pub fn entitlement(
         format: FORMAT,
         cluster,
         serial,
-        issued: date_in_days(0)?,
+        issued: Date::from_unix_ms(unix_ms()).context(WRONG_DATE)?,
         customer: "For testing".to_owned(),
         contact_days: CONTACT_DAYS_MIN,
         sets,
@@ -54,7 +56,12 @@ pub fn production_set<'a>(
     features: impl IntoIterator<Item = (&'a str, u64)>,
 ) -> anyhow::Result<LicenseSet> {
     let home = home.map(str::parse).transpose()?;
-    Ok(LicenseSet { home, ..license_set(SetKind::Production, name, features)? })
+    let lines = features
+        .into_iter()
+        .map(|(feature, units)| Ok(FeatureLine { feature: feature.parse()?, units }));
+    let set =
+        LicenseSet::for_a_year(name.parse()?, lines.collect::<anyhow::Result<_>>()?, unix_ms());
+    Ok(LicenseSet { home, ..set.context(WRONG_DATE)? })
 }
 
 /// Returns a backup set with these units, for the time in which one of the sites `covers` is down.
@@ -67,37 +74,10 @@ pub fn backup_set<'a>(
     features: impl IntoIterator<Item = (&'a str, u64)>,
 ) -> anyhow::Result<LicenseSet> {
     let covers = covers.iter().map(|site| Ok(site.parse()?)).collect::<anyhow::Result<_>>()?;
-    Ok(LicenseSet { covers, ..license_set(SetKind::Backup, name, features)? })
+    Ok(LicenseSet { kind: SetKind::Backup, covers, ..production_set(name, None, features)? })
 }
 
-/// Returns a set that is valid from yesterday until a year from today.
-fn license_set<'a>(
-    kind: SetKind,
-    name: &str,
-    features: impl IntoIterator<Item = (&'a str, u64)>,
-) -> anyhow::Result<LicenseSet> {
-    let features = features
-        .into_iter()
-        .map(|(feature, units)| Ok(FeatureLine { feature: feature.parse()?, units }));
-    Ok(LicenseSet {
-        name: name.parse()?,
-        kind,
-        home: None,
-        covers: Vec::new(),
-        starts: date_in_days(-1)?,
-        contract_end: date_in_days(365)?,
-        maintenance_until: date_in_days(365)?,
-        autonomy_s: None,
-        features: features.collect::<anyhow::Result<_>>()?,
-    })
-}
-
-/// Returns the date `days` days from today. A negative number gives a date in the past.
-fn date_in_days(days: i64) -> anyhow::Result<Date> {
+fn unix_ms() -> i64 {
     let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let now_ms = i64::try_from(since_1970.as_millis()).unwrap_or(i64::MAX);
-    let day = Date::from_unix_ms(now_ms.saturating_add(days * DAY_MS));
-    day.context("this machine's date is out of range")
+    i64::try_from(since_1970.as_millis()).unwrap_or(i64::MAX)
 }
-
-const DAY_MS: i64 = 86_400_000;

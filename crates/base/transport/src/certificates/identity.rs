@@ -19,7 +19,8 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 /// What a certificate's holder may do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum_macros::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Role {
     /// A program that may check licenses out.
     Engine,
@@ -54,13 +55,7 @@ impl Role {
 
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Role::Engine => "engine",
-            Role::Viewer => "viewer",
-            Role::Operator => "operator",
-            Role::Admin => "admin",
-            Role::Peer => "peer",
-        }
+        self.into()
     }
 
     /// The highest role of a client at the admin port. A client without a certificate has all

@@ -17,7 +17,8 @@ use crate::proof::ProofFailure;
 use crate::{CertificateHolder, ListenerKind, Pseudonyms};
 
 /// Why a connection was rejected.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, strum_macros::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub(crate) enum ConnectionRejection {
     TooManyConnections,
     HandshakeTimedOut,
@@ -28,10 +29,12 @@ pub(crate) enum ConnectionRejection {
     NotTls,
     NoCertificate,
     ExpiredCertificate,
+    #[strum(serialize = "wrong_authority")]
     UnknownCa,
     WrongRole(String),
     BadCertificate(String),
     /// Most likely, the client does not trust this node's certificate.
+    #[strum(serialize = "refused_by_client")]
     RejectedByClient(String),
     HandshakeFailed(String),
     /// The engine verifies its vendor, and the node can give it no proof.
@@ -231,20 +234,7 @@ impl ConnectionRejection {
     }
 
     fn label(&self) -> &'static str {
-        match self {
-            Self::TooManyConnections => "too_many_connections",
-            Self::HandshakeTimedOut => "handshake_timed_out",
-            Self::Disconnected => "disconnected",
-            Self::NotTls => "not_tls",
-            Self::NoCertificate => "no_certificate",
-            Self::ExpiredCertificate => "expired_certificate",
-            Self::UnknownCa => "wrong_authority",
-            Self::WrongRole(_) => "wrong_role",
-            Self::BadCertificate(_) => "bad_certificate",
-            Self::RejectedByClient(_) => "refused_by_client",
-            Self::HandshakeFailed(_) => "handshake_failed",
-            Self::NoProof(_) => "no_proof",
-        }
+        self.into()
     }
 }
 

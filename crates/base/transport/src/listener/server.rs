@@ -29,7 +29,8 @@ use crate::{Identity, Role, crypto_provider};
 
 /// The kinds of listener. `Exchange` belongs to the vendor's server (the *License Node*), and the
 /// others belong to a cluster node. Each kind accepts only certain roles.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum_macros::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum ListenerKind {
     /// gRPC for the programs that check licenses out.
     Engines,
@@ -65,14 +66,7 @@ impl ListenerKind {
     /// The name in the configuration, in logs and in metrics.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            ListenerKind::Engines => "engines",
-            ListenerKind::Admin => "admin",
-            ListenerKind::Peers => "peers",
-            ListenerKind::Http => "http",
-            ListenerKind::Dashboard => "dashboard",
-            ListenerKind::Exchange => "exchange",
-        }
+        self.into()
     }
 
     /// If a client presents a certificate, it must have one of these roles.

@@ -111,6 +111,26 @@ pub struct LicenseSet {
     pub features: Vec<FeatureLine>,
 }
 
+impl LicenseSet {
+    /// A production set without a home, for trials: it is valid from yesterday until a year from today.
+    /// `None`: `unix_ms` is out of the range of dates.
+    #[must_use]
+    pub fn for_a_year(name: SetName, features: Vec<FeatureLine>, unix_ms: i64) -> Option<Self> {
+        let in_days = |days: i64| Date::from_unix_ms(unix_ms.checked_add(days * 86_400_000)?);
+        Some(Self {
+            name,
+            kind: SetKind::Production,
+            home: None,
+            covers: Vec::new(),
+            starts: in_days(-1)?,
+            contract_end: in_days(365)?,
+            maintenance_until: in_days(365)?,
+            autonomy_s: None,
+            features,
+        })
+    }
+}
+
 /// A production set is for normal operation. A backup set grants nothing until it is activated,
 /// usually because a site that it covers is down. A burst set serves callers for whom no other unit can be had.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -44,7 +44,10 @@ pub use self::set_use::{NamedPool, ReportedSetUse, SetCounts};
 use crate::parsers::ParserVersions;
 
 /// The step at which an attempt to reach the vendor failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum_macros::IntoStaticStr,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum ExchangeStep {
     /// There was no connection. If there is a proxy, this means the connection to the proxy.
     Connect,
@@ -62,13 +65,7 @@ pub enum ExchangeStep {
 impl ExchangeStep {
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Connect => "connect",
-            Self::Proxy => "proxy",
-            Self::Tls => "tls",
-            Self::Answer => "answer",
-            Self::Reply => "reply",
-        }
+        self.into()
     }
 }
 

@@ -62,7 +62,10 @@ pub struct VendorReply {
 }
 
 /// What the vendor decided about a report.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum_macros::IntoStaticStr,
+)]
+#[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum ReportVerdict {
     Accepted,
@@ -78,12 +81,7 @@ pub enum ReportVerdict {
 impl ReportVerdict {
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Accepted => "accepted",
-            Self::Fork => "fork",
-            Self::Retired => "retired",
-            Self::ActivationRefused => "activation_refused",
-        }
+        self.into()
     }
 }
 

@@ -100,10 +100,7 @@ pub struct JournalTask {
     store: Option<UsageStore>,
     /// `None` until there is something to keep.
     journal: Option<Journal>,
-    /// The journal on disk is unreadable or belongs to another node, and has to be set aside.
-    is_damaged: bool,
-    /// The file on disk has everything that `journal` has.
-    is_saved: bool,
+    file: JournalFile,
     /// The last attempt to save the journal has failed.
     has_save_failed: bool,
     /// When to use the spool again after a failure.
@@ -121,6 +118,23 @@ pub struct JournalTask {
     report_waiters: Vec<ReplyTo<Option<usize>>>,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum JournalFile {
+    /// It has everything that the journal in memory has.
+    Current,
+    Outdated,
+    /// It is unreadable or belongs to another node, and has to be set aside.
+    Damaged,
+}
+
+impl JournalFile {
+    fn outdate(&mut self) {
+        if *self == Self::Current {
+            *self = Self::Outdated;
+        }
+    }
+}
+
 /// What was sent to the ledger, and the outcome of each part. `None`: the outcomes are not known.
 struct AggregationResult {
     segment: Option<u64>,
@@ -136,8 +150,7 @@ impl JournalTask {
             context,
             store: Some(store),
             journal: None,
-            is_damaged: false,
-            is_saved: true,
+            file: JournalFile::Current,
             has_save_failed: false,
             spool_retry_at: None,
             aggregations: JoinSet::new(),
@@ -198,8 +211,8 @@ impl JournalTask {
         // Sealing the previous process's last segment changes the journal, so it has to be saved
         // again.
         self.journal = journal_on_disk.map(Journal::with_open_segment_sealed);
-        self.is_damaged = self.journal.is_none();
-        self.is_saved = false;
+        self.file =
+            if self.journal.is_some() { JournalFile::Outdated } else { JournalFile::Damaged };
         Ok(())
     }
 
@@ -220,7 +233,7 @@ impl JournalTask {
                         self.next_aggregation_at.min(Instant::now() + RETRY_DELAY);
                 }
                 // The next tick saves all reports that have arrived since the last one.
-                self.is_saved = false;
+                self.file.outdate();
                 self.report_waiters.push(reply);
             }
             JournalRequest::Snapshot { reply } => {
@@ -276,7 +289,7 @@ impl JournalTask {
                 usage.by_set = SetUsage::default();
             }
             self.journal().add_usage(series, day, &usage);
-            self.is_saved = false;
+            self.file.outdate();
         }
         self.save().await
     }
@@ -284,17 +297,17 @@ impl JournalTask {
     /// Writes the journal to disk if it has changed, and then acknowledges the engine reports in
     /// it.
     async fn save(&mut self) -> Result<(), BoxError> {
-        if self.is_damaged {
+        if self.file == JournalFile::Damaged {
             self.set_aside_damaged().await?;
         }
-        if self.is_saved || self.is_damaged {
+        if self.file != JournalFile::Outdated {
             return Ok(());
         }
         let Some(journal) = &self.journal else { return Ok(()) };
         let bytes = journal.to_bytes();
         let saved = self.with_store(move |store| store.save(&bytes)).await?;
-        self.is_saved = saved.is_ok();
-        if self.is_saved {
+        if saved.is_ok() {
+            self.file = JournalFile::Current;
             let journal = self.journal();
             let waiting =
                 journal.report_backlog() + journal.spooled_batches * REPORTS_PER_SPOOLED_BATCH;
@@ -313,14 +326,14 @@ impl JournalTask {
             None => self.journal.as_ref().is_some_and(spool::is_unbalanced),
         };
         let has_level = |replica: &Replica| replica.ledger.level() >= SPOOL_LEVEL;
-        if !is_due || self.is_damaged || !self.context.consensus.read(has_level) {
+        if !is_due || self.file == JournalFile::Damaged || !self.context.consensus.read(has_level) {
             return Ok(());
         }
         let mut journal = self.journal().clone();
         let work = move |store: &mut UsageStore| (spool::rebalance(&mut journal, store), journal);
         let (result, journal) = self.with_store(work).await?;
         self.journal = Some(journal);
-        self.is_saved = false;
+        self.file.outdate();
         self.spool_retry_at = None;
         match result {
             Ok(None) => {}
@@ -344,7 +357,7 @@ impl JournalTask {
                     path = %path.display(),
                     "the usage journal of this node is damaged: the node has renamed it, and begins a new one"
                 );
-                self.is_damaged = false;
+                self.file = JournalFile::Outdated;
                 self.record_event(MemberChange::JournalSetAside);
             }
             Err(error) => self.log_save_result(Some(error)),
@@ -392,11 +405,11 @@ impl JournalTask {
         }
         let Some(journal) = &mut self.journal else { return Ok(()) };
         if journal.seal() {
-            self.is_saved = false;
+            self.file.outdate();
         }
         self.save().await?;
         // Only what is on disk may be sent.
-        if !self.is_saved {
+        if self.file != JournalFile::Current {
             return Ok(());
         }
         let Some(journal) = &self.journal else { return Ok(()) };
@@ -439,7 +452,7 @@ impl JournalTask {
         if are_counted {
             self.journal().on_reports_counted(&reports);
         }
-        self.is_saved = false;
+        self.file.outdate();
         let journal = self.journal();
         let is_empty = journal.oldest_sealed().is_none()
             && journal.reports().next().is_none()

@@ -418,8 +418,7 @@ impl Peers {
         leader: NodeId,
     ) -> Result<(super::NodeReports, ReplicationLag), PeerError> {
         let mut allocator = self.allocator_client(leader, PeerLane::General)?;
-        // `Figures` is the wire name of the reports. `takes_lists` says that this node can read the
-        // unit counts in their faster, columnar encoding.
+        // `Figures` is the wire name of the reports. Without `takes_lists`, an earlier release would add all tenants.
         let build_request =
             |header| Ok(wire::FiguresRequest { header, takes_lists: true, takes_sums: false });
         let send =

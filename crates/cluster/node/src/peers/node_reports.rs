@@ -1,8 +1,5 @@
 //! The wire encoding of the leader's response with the latest reports of all nodes.
 //!
-//! In a large cluster, the unit counts per pool (one feature of one license set) are nearly all of
-//! this response. So they are sent in columns, as protobuf lists of numbers, which decode many times
-//! faster than the MessagePack of the rest.
 //! The counts per tenant are left out: the leader [adds them up](super::tenant_use) on request.
 
 use std::collections::BTreeMap;
@@ -17,30 +14,18 @@ use super::{NodeReports, decode, encode};
 /// How many log entries each node lacks.
 pub type ReplicationLag = BTreeMap<NodeId, u64>;
 
-/// Encodes the response, whose wire name is `Figures`. `accepts_columns` is the request's field
-/// `takes_lists`. Older versions don't set it, and expect the pools inside the reports.
+/// Encodes the response, whose wire name is `Figures`.
 pub fn pack(
     mut reports: NodeReports,
     lag: ReplicationLag,
-    accepts_columns: bool,
 ) -> Result<wire::FiguresResponse, Status> {
-    let mut pools = Vec::new();
-    if accepts_columns {
-        for (node, aged) in &mut reports {
-            aged.report.policy = aged.report.policy.for_status();
-            let used = std::mem::take(&mut aged.report.pools);
-            pools.push(wire::PoolsOfNode {
-                node_id: node.0,
-                pool_ids: used.keys().map(|pool| pool.0).collect(),
-                in_use: used.values().map(|used| used.in_use).collect(),
-                free: used.values().map(|used| used.free).collect(),
-            });
-        }
+    for aged in reports.values_mut() {
+        aged.report.policy = aged.report.policy.for_status();
     }
-    Ok(wire::FiguresResponse { payload: encode(&(reports, lag))?, pools, ..Default::default() })
+    Ok(wire::FiguresResponse { payload: encode(&(reports, lag))?, ..Default::default() })
 }
 
-/// Decodes the response, and puts the columns back into the reports.
+/// Decodes the response. A leader of an earlier release sends the pools in columns beside the reports.
 pub fn unpack(response: wire::FiguresResponse) -> Result<(NodeReports, ReplicationLag), Status> {
     let (mut reports, lag): (NodeReports, ReplicationLag) = decode(&response.payload)?;
     for wire::PoolsOfNode { node_id, pool_ids, in_use, free } in response.pools {
@@ -71,16 +56,21 @@ mod tests {
             ..GrantorReport::default()
         };
         let aged = AgedReport { epoch: Epoch(1), age_ms: 9, report: report.clone() };
-        let packed = |takes_lists| {
-            let reports = NodeReports::from([(NodeId(2), aged.clone())]);
-            pack(reports, BTreeMap::new(), takes_lists).unwrap()
-        };
-        let unpacked = |takes_lists| unpack(packed(takes_lists)).unwrap().0;
-        let (of_older_node, _): (NodeReports, ReplicationLag) =
-            decode(&packed(false).payload).unwrap();
-        for reports in [of_older_node, unpacked(false), unpacked(true)] {
+        let mut packed = pack([(NodeId(2), aged)].into(), BTreeMap::new()).unwrap();
+        let (of_older_node, _): (NodeReports, ReplicationLag) = decode(&packed.payload).unwrap();
+        for reports in [of_older_node, unpack(packed.clone()).unwrap().0] {
             assert_eq!(reports[&NodeId(2)].report, report);
         }
+        packed.pools.push(wire::PoolsOfNode {
+            node_id: 2,
+            pool_ids: vec![3],
+            in_use: vec![5],
+            free: vec![1],
+        });
+        assert_eq!(
+            unpack(packed).unwrap().0[&NodeId(2)].report.pools,
+            [pools[0]].into_iter().collect()
+        );
     }
 
     #[test]
@@ -104,7 +94,7 @@ mod tests {
         assert!(bytes < 2 << 20, "{bytes} bytes are more than half of a heartbeat");
         let aged = AgedReport { epoch: Epoch(1), age_ms: 9, report };
         let reports = NodeReports::from([(NodeId(2), aged)]);
-        let packed = pack(reports, BTreeMap::new(), true).unwrap();
+        let packed = pack(reports, BTreeMap::new()).unwrap();
         let expected = PolicyReport { free: [(part, 1_000_000)].into(), ..PolicyReport::default() };
         assert_eq!(unpack(packed).unwrap().0[&NodeId(2)].report.policy, expected);
     }

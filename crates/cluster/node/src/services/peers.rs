@@ -137,7 +137,7 @@ impl Steward for PeerService {
         let reports = self.context.allocator.node_reports().await;
         let reports = reports.ok_or_else(|| Status::unavailable("not the leader"))?;
         let lag = self.context.consensus.status().replication_lag();
-        node_reports::pack(reports, lag, request.get_ref().takes_lists).map(Response::new)
+        node_reports::pack(reports, lag).map(Response::new)
     }
 
     async fn sum_tenant_use(

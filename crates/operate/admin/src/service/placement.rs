@@ -10,6 +10,7 @@
 //!
 //! The `Failover` service and the status use this module.
 
+use leasehold_display::format_duration;
 use leasehold_ledger::event::OperatorOverride;
 use leasehold_ledger::id::{SetName, SiteName};
 use leasehold_ledger::{AwayPolicy, FailoverMode, HomeSetting, Ledger, Placement, SetRecord};
@@ -166,14 +167,6 @@ pub(crate) fn placement_warnings(ledger: &Ledger, name: &SetName) -> Vec<String>
         warnings.extend(strict_caps_warning(ledger));
     }
     warnings
-}
-
-fn format_duration(ms: u64) -> String {
-    if ms.is_multiple_of(60_000) {
-        format!("{} min", ms / 60_000)
-    } else {
-        format!("{} s", ms / 1_000)
-    }
 }
 
 /// The warning that a backup set becomes active too late for the phone calls in progress at a site

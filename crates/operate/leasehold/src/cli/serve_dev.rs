@@ -175,29 +175,17 @@ Try:
 /// Returns an entitlement with one license set. The node fills in its cluster id and serial.
 fn trial_licenses(features: &[FeatureArgument]) -> anyhow::Result<Entitlement> {
     let now_ms = jiff::Timestamp::now().as_millisecond();
-    let in_days = |days: i64| {
-        Date::from_unix_ms(now_ms + days * 86_400_000)
-            .context("this machine's date is out of range")
-    };
+    let wrong_date = "this machine's date is out of range";
     let lines = features
         .iter()
         .map(|line| Ok(FeatureLine { feature: line.feature.as_str().parse()?, units: line.units }));
-    let set = LicenseSet {
-        name: "trial".parse()?,
-        kind: SetKind::Production,
-        home: None,
-        covers: Vec::new(),
-        starts: in_days(-1)?,
-        contract_end: in_days(365)?,
-        maintenance_until: in_days(365)?,
-        autonomy_s: None,
-        features: lines.collect::<anyhow::Result<_>>()?,
-    };
+    let features = lines.collect::<anyhow::Result<_>>()?;
+    let set = LicenseSet::for_a_year("trial".parse()?, features, now_ms).context(wrong_date)?;
     let entitlement = Entitlement {
         format: FORMAT,
         cluster: ClusterId([0; 16]),
         serial: 1,
-        issued: in_days(0)?,
+        issued: Date::from_unix_ms(now_ms).context(wrong_date)?,
         customer: "For development only".to_owned(),
         contact_days: CONTACT_DAYS,
         sets: vec![set],

@@ -78,7 +78,10 @@ pub struct Concern {
 }
 
 /// The severity of a state. Each tone has a color and a shape, and is always shown with a text.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, strum_macros::IntoStaticStr,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum Tone {
     #[default]
     Plain,
@@ -320,12 +323,7 @@ impl Concern {
 
 impl Tone {
     fn class(self) -> &'static str {
-        match self {
-            Self::Plain => "plain",
-            Self::Good => "good",
-            Self::Warn => "warn",
-            Self::Bad => "bad",
-        }
+        self.into()
     }
 
     fn label(self) -> &'static str {

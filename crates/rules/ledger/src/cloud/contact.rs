@@ -55,9 +55,11 @@ pub struct ContactCount {
     pub limit_ms: u64,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum_macros::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum ContactState {
     /// There is no entitlement yet, so there is nothing to stop granting.
+    #[strum(serialize = "not counted")]
     NotCounted,
     Current,
     Overdue,
@@ -81,12 +83,7 @@ fn warning_days(limit_days: u64) -> [u64; 6] {
 impl ContactState {
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::NotCounted => "not counted",
-            Self::Current => "current",
-            Self::Overdue => "overdue",
-            Self::Lapsed => "lapsed",
-        }
+        self.into()
     }
 }
 

@@ -3,6 +3,7 @@
 //! proofs of their checkouts) are here, too.
 
 pub(super) mod autonomy;
+pub(super) mod holders;
 pub(super) mod lease;
 pub(super) mod members;
 pub(super) mod receipt_keys;

@@ -108,7 +108,7 @@ impl Ledger {
             let _ = self.remove_member(node);
             self.recovery.unreplaced.insert(node);
             // A rebuild has freed the node's units, for which the operator had to make this statement.
-            if edit.mode != RecoveryMode::Takeover && self.holders.contains_key(&node) {
+            if edit.mode != RecoveryMode::Takeover && self.holders.get(node).is_some() {
                 self.record_gone(node);
             }
         }

@@ -41,26 +41,6 @@ pub enum HolderStep {
     DeclareGone,
 }
 
-/// What the ledger knows about a node that holds unlimited units, or has held some.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct HolderRecord {
-    /// After a restart, the node keeps units for its predecessor's calls.
-    pub is_waiting: bool,
-    /// From the announcement of a planned stop until the next lease.
-    pub is_stopping: bool,
-    /// Its last report had an activation of its own.
-    pub is_activating: bool,
-    /// See [`crate::AutonomyReport::backup_use`].
-    pub backup_use: BTreeMap<PoolId, u64>,
-    /// The node's peaks while it was isolated, until the episode of their set ends.
-    pub isolated_peaks: BTreeMap<PoolId, u64>,
-    /// The time of day at its last heartbeat. `None`: it held no units then.
-    heard_unix_ms: Option<i64>,
-    /// The sum of its silences that are over.
-    silent_ms: u64,
-    is_gone: bool,
-}
-
 /// A node that holds unlimited units, or has held some.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HolderStatus {
@@ -128,10 +108,11 @@ impl Ledger {
 
     #[must_use]
     pub fn holders(&self) -> Vec<HolderStatus> {
+        let recorded = self.holders.iter().map(|(node, _)| node);
         let nodes: BTreeSet<NodeId> =
-            self.holders.keys().copied().chain(self.allocations.unlimited_holders()).collect();
+            recorded.chain(self.allocations.unlimited_holders()).collect();
         let statuses = nodes.into_iter().map(|node| {
-            let record = self.holders.get(&node);
+            let record = self.holders.get(node);
             let silent_ms = self.silence_of(node);
             HolderStatus {
                 node,
@@ -152,7 +133,7 @@ impl Ledger {
 
     /// The holders whose units are stranded, or are not free yet after [`HolderStep::DeclareGone`].
     pub(crate) fn holders_with_frozen_units(&self) -> impl Iterator<Item = NodeId> {
-        self.holders.keys().copied().filter(|node| {
+        self.holders.iter().map(|(node, _)| node).filter(|node| {
             let (_, frozen) = self.allocations.units_of(*node);
             frozen > 0
         })
@@ -167,17 +148,17 @@ impl Ledger {
     /// Whether the ledger has applied the node's [`HolderStep::AnnounceStop`].
     #[must_use]
     pub fn has_announced_stop(&self, node: NodeId) -> bool {
-        self.holders.get(&node).is_some_and(|holder| holder.is_stopping)
+        self.holders.get(node).is_some_and(|holder| holder.is_stopping)
     }
 
     /// The sites at which a restart keeps production units from new callers.
     pub(crate) fn restarting_sites(&self) -> impl Iterator<Item = &SiteName> {
         let restarting = self.holders.iter().filter(|(node, holder)| {
-            let will_surrender = self.is_live_and_connected(**node) && self.has_site_peer(**node);
+            let will_surrender = self.is_live_and_connected(*node) && self.has_site_peer(*node);
             (holder.is_waiting || (holder.is_stopping && !will_surrender))
-                && self.holds_unlimited_production(**node)
+                && self.holds_unlimited_production(*node)
         });
-        restarting.filter_map(|(node, _)| self.site_of(*node))
+        restarting.filter_map(|(node, _)| self.site_of(node))
     }
 
     /// The process that has run beside the holder of unlimited units. The holder's silence does not make it a successor.
@@ -239,10 +220,8 @@ impl Ledger {
                 }
             });
         }
-        self.holders.entry(node).and_modify(|holder| holder.is_stopping = false);
+        self.holders.on_lease_opened(node, inherited_units);
         if inherited_units > 0 {
-            // The node's first heartbeat tells whether it really waits.
-            self.holders.entry(node).or_default().is_waiting = true;
             self.update_autonomies();
             self.repeat_confirmations();
             self.prune_rollout();
@@ -257,7 +236,7 @@ impl Ledger {
     ) -> Result<(), CommandRefusal> {
         self.live_lease_mut(node, epoch)?;
         if self.holds_unlimited(node) {
-            self.holders.entry(node).or_default().is_stopping = true;
+            self.holders.on_stop_announced(node);
         }
         Ok(())
     }
@@ -297,24 +276,19 @@ impl Ledger {
 
     pub(super) fn record_gone(&mut self, node: NodeId) {
         self.release_unlimited(node);
-        self.holders.entry(node).or_default().is_gone = true;
+        self.holders.on_gone(node);
         self.record_event(EventKind::MemberChanged { node, change: MemberChange::DeclaredGone });
     }
 
     /// Runs when a node is heard, and when it has lost its units.
     pub(super) fn end_silence(&mut self, node: NodeId) {
         let heard_unix_ms = self.holds_unlimited(node).then(|| self.wall_ms());
-        if heard_unix_ms.is_some() || self.holders.contains_key(&node) {
-            let silent_ms = self.silence_of(node);
-            let holder = self.holders.entry(node).or_default();
-            holder.silent_ms = holder.silent_ms.saturating_add(silent_ms);
-            holder.heard_unix_ms = heard_unix_ms;
-        }
+        self.holders.end_silence(node, self.silence_of(node), heard_unix_ms);
     }
 
     /// By the time of day, because the ledger's own clock stands still without a leader.
     fn silence_of(&self, node: NodeId) -> u64 {
-        let heard_unix_ms = self.holders.get(&node).and_then(|holder| holder.heard_unix_ms);
+        let heard_unix_ms = self.holders.get(node).and_then(|holder| holder.heard_unix_ms);
         let gap_ms = heard_unix_ms.map_or(0, |heard_ms| self.wall_ms().saturating_sub(heard_ms));
         let gap_ms = u64::try_from(gap_ms).unwrap_or(0);
         if gap_ms < self.timings().unwrap_or_default().lease_ms { 0 } else { gap_ms }

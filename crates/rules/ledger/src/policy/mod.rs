@@ -50,7 +50,19 @@ pub struct ReservedPart {
 }
 
 /// The rule of the policy, or the operator's order, that has caused a denial.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    strum_macros::IntoStaticStr,
+)]
+#[strum(serialize_all = "snake_case")]
 pub enum PolicyRule {
     CapReached,
     /// The client may not name this tenant.
@@ -87,14 +99,7 @@ impl PolicyRule {
     /// The rule's name in metrics and logs.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::CapReached => "cap_reached",
-            Self::TenantNotAllowed => "tenant_not_allowed",
-            Self::FeatureNotAllowed => "feature_not_allowed",
-            Self::ReservedForOthers => "reserved_for_others",
-            Self::Evicted => "evicted",
-            Self::TooOld => "too_old",
-        }
+        self.into()
     }
 
     /// Whether more licenses would have served the caller.

@@ -86,13 +86,7 @@ impl Ledger {
 
     /// Whether this report would change nothing.
     pub fn knows_autonomy_report(&self, node: NodeId, report: &AutonomyReport) -> bool {
-        let holder = self.holders.get(&node);
-        let known = holder.map(|holder| AutonomyReport {
-            is_waiting: holder.is_waiting,
-            backup_use: holder.backup_use.clone(),
-            ..AutonomyReport::default()
-        });
-        *report == known.unwrap_or_default() && !holder.is_some_and(|holder| holder.is_activating)
+        self.holders.knows(node, report)
     }
 
     /// Applies the report of heartbeat `seq`, unless a newer heartbeat has overtaken it.
@@ -106,16 +100,13 @@ impl Ledger {
         if !self.live_lease_mut(node, epoch).is_ok_and(|lease| lease.seq == seq) {
             return;
         }
-        let holder = self.holders.entry(node).or_default();
-        holder.is_waiting = report.is_waiting;
-        holder.is_activating = !report.activations.is_empty();
-        holder.backup_use.clone_from(&report.backup_use);
+        self.holders.on_report(node, report);
         for (set, activation) in &report.activations {
             self.adopt_activation(node, set, activation);
         }
         for pool in report.backup_use.keys() {
             let in_use =
-                self.holders.iter().filter(|(other, _)| self.is_live_and_connected(**other));
+                self.holders.iter().filter(|(other, _)| self.is_live_and_connected(*other));
             let in_use = in_use.filter_map(|(_, holder)| holder.backup_use.get(pool).copied());
             self.raise_episode_peak(*pool, in_use.fold(0, u64::saturating_add));
         }
@@ -139,25 +130,15 @@ impl Ledger {
                 activation.active_ms.saturating_add(before.map_or(0, |age| age.active_ms));
             episode.uncounted_ms += active_ms.saturating_sub(episode.active_ms(clock_ms));
         }
-        // Isolated nodes can't tell whether their peaks came at the same time, so the sum is an upper bound.
         for (pool, peak) in &activation.peaks {
-            self.holders.entry(node).or_default().isolated_peaks.insert(*pool, *peak);
-            let peaks = self.holders.values().filter_map(|holder| holder.isolated_peaks.get(pool));
-            self.raise_episode_peak(*pool, peaks.copied().fold(0, u64::saturating_add));
+            let sum = self.holders.record_isolated_peak(node, *pool, *peak);
+            self.raise_episode_peak(*pool, sum);
         }
     }
 
     /// Whether certainly no call uses units of this resident pool.
     pub(super) fn is_resident_pool_idle(&self, pool: PoolId) -> bool {
-        let may_use = |node: NodeId| {
-            let holder = self.holders.get(&node);
-            !self.is_live_and_connected(node)
-                || holder.is_some_and(|holder| {
-                    holder.is_waiting
-                        || holder.is_activating
-                        || holder.backup_use.contains_key(&pool)
-                })
-        };
+        let may_use = |node| !self.is_live_and_connected(node) || self.holders.may_use(node, pool);
         let has_units = |node: &NodeId| self.live_licenses_of(*node).any(|(held, _)| held == pool);
         self.allocations.pool_sums(pool).frozen().is_zero()
             && !self.nodes.keys().copied().filter(has_units).any(may_use)
@@ -167,8 +148,6 @@ impl Ledger {
     pub(super) fn forget_isolated_peaks(&mut self, set: &SetName) {
         let is_of_other_set =
             |id: &PoolId| self.pools.get(id).is_some_and(|pool| pool.spec.set != *set);
-        for holder in self.holders.values_mut() {
-            holder.isolated_peaks.retain(|pool, _| is_of_other_set(pool));
-        }
+        self.holders.retain_isolated_peaks(is_of_other_set);
     }
 }

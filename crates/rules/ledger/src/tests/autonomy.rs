@@ -7,9 +7,8 @@
 
 use leasehold_types::entitlement::LicenseSet;
 
-use crate::command::{
-    ActionOutcome, ActionRefusal, AllocationAction, Command, CommandOutcome, Heartbeat,
-};
+use super::outcomes::apply_action;
+use crate::command::{ActionOutcome, ActionRefusal, Command, CommandOutcome, Heartbeat};
 use crate::event::EventKind;
 use crate::id::{AllocationId, NodeId};
 use crate::testing::fixture::*;
@@ -145,11 +144,4 @@ fn units_that_move_to_another_site_lose_their_autonomy() {
     );
     freeze_after_silence(&mut ledger, 2, LEASE_MS);
     assert!(!ledger.view(NodeId(2)).live);
-}
-
-/// Applies one action of a node, as an operation of its own.
-fn apply_action(ledger: &mut Ledger, node: u64, action: AllocationAction) -> ActionOutcome {
-    let outcome = apply_next_operation(ledger, node, &[action]);
-    let CommandOutcome::Operated(mut outcomes) = outcome else { panic!("{outcome:?}") };
-    outcomes.remove(0)
 }

@@ -776,7 +776,11 @@ fn first_pool_totals(ledger: &Ledger) -> PoolTotals {
 }
 
 /// Applies one action of a node, as an operation of its own.
-fn apply_action(ledger: &mut Ledger, node: u64, action: AllocationAction) -> ActionOutcome {
+pub(super) fn apply_action(
+    ledger: &mut Ledger,
+    node: u64,
+    action: AllocationAction,
+) -> ActionOutcome {
     let outcome = apply_next_operation(ledger, node, &[action]);
     let CommandOutcome::Operated(outcomes) = outcome else { panic!("node {node}: {outcome:?}") };
     outcomes[0].clone()

@@ -41,7 +41,8 @@ pub use tenants::{MeteredUsage, TenantUsage};
 /// A new counter also needs a new format level (the cluster-wide version of the log format), which
 /// `Command::rules` must return for an `AggregateUsage` that uses the counter. Otherwise members
 /// that run older versions would drop the counter, and their ledgers would diverge.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum_macros::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum UsageCounter {
     /// New checkouts. Checkouts that were taken over from another node are not included.
     Checkouts,
@@ -86,19 +87,7 @@ impl UsageCounter {
     /// The name in tables, files and the API.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Checkouts => "checkouts",
-            Self::UnitMilliseconds => "unit_milliseconds",
-            Self::Recognitions => "recognitions",
-            Self::Syntheses => "syntheses",
-            Self::CpaResults => "cpa_results",
-            Self::OverrunMilliseconds => "overrun_milliseconds",
-            Self::DeniedExhausted => "denied_exhausted",
-            Self::DeniedNotEntitled => "denied_not_entitled",
-            Self::DeniedContractEnded => "denied_contract_ended",
-            Self::DeniedMaintenanceEnded => "denied_maintenance_ended",
-            Self::DeniedByFailure => "denied_by_failure",
-        }
+        self.into()
     }
 }
 

@@ -133,9 +133,8 @@ impl SimulatedFollower {
 
     /// It includes the leader's work, because the leader also serves pages.
     fn status(&self, request: v1::StatusRequest) -> v1::StatusResponse {
-        let sent = node_reports::pack(self.reports.clone(), BTreeMap::new(), true)
-            .unwrap()
-            .encode_to_vec();
+        let sent =
+            node_reports::pack(self.reports.clone(), BTreeMap::new()).unwrap().encode_to_vec();
         let received = FiguresResponse::decode(Bytes::from(sent)).unwrap();
         let (reports, _) = node_reports::unpack(received).unwrap();
         let sources = StatusSources::for_follower(reports);
