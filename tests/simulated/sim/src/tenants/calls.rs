@@ -139,6 +139,7 @@ impl SimWorld {
                     self.record_substitution(&request.receipt, &new);
                     self.count_borrowing(process, &new);
                 }
+                self.record_inherited_call(process, &request.receipt);
                 self.check_renewal(process, &request, None);
             }
             GrantorResponse::Denied(denial) => {

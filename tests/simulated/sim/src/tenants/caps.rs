@@ -5,7 +5,8 @@
 //! There are two exceptions, each for single calls:
 //!
 //! * The call has left an isolated node, or has continued on other licenses because its former node
-//!   or the leader could not be reached. This lasts until its new node has told the leader.
+//!   or the leader could not be reached. Or its node has restarted, and renews it on unlimited units
+//!   without a lease. This lasts until the call's node has told the leader.
 //! * The call runs under a failed lease of a site whose backup set is active, and that set has a
 //!   feature of the cap.
 //!
@@ -101,6 +102,18 @@ impl SimWorld {
             && let Some(call) = self.tenants.calls.get_mut(&new.checkout)
         {
             call.exceptions.unreported_in = Some(new.epoch);
+        }
+    }
+
+    /// Records a renewal by a restarted node whose request for a lease has let the call's permits expire.
+    pub(super) fn record_inherited_call(&mut self, process: ProcessIndex, presented: &[u8]) {
+        if self.plan.has_unlimited_sets
+            && self.processes[process].grantor.status().epoch.is_none()
+            && let Ok(receipt) = self.receipt_keys.open(presented)
+            && self.ended_epochs.contains(&receipt.epoch)
+            && let Some(call) = self.tenants.calls.get_mut(&receipt.checkout)
+        {
+            call.exceptions.unreported_in = Some(receipt.epoch);
         }
     }
 
