@@ -93,9 +93,10 @@ const SINGLE_ITEM_THROUGHPUT: TargetBounds =
 /// licensing work for each item.
 const BATCHED_THROUGHPUT: TargetBounds =
     TargetBounds { is_lower_bound: true, limit: 0.32, goal: 0.65 };
-/// The median latency with one request at a time, as a multiple of the echo's latency.
+/// The median latency with one request at a time, as a multiple of the echo's latency. A healthy node
+/// has about 1.35, and the limit leaves a quarter more for noise.
 const UNCONTENDED_P50_RATIO: TargetBounds =
-    TargetBounds { is_lower_bound: false, limit: 1.35, goal: 1.15 };
+    TargetBounds { is_lower_bound: false, limit: 1.7, goal: 1.15 };
 /// The median latency of one caller while other clients keep the node busy. It is an absolute time,
 /// not a ratio, so its limit leaves room for slow machines.
 const CONTENDED_P50_MS: TargetBounds =

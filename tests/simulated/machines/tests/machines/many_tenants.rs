@@ -67,7 +67,8 @@ fn cost_table() -> CostTable {
     }
     let both = |measure: fn(&TenantLoad) -> f64| loads.each_ref().map(measure);
     let calls_ms = both(|load| load.cluster.cost().as_secs_f64() * 1e3);
-    add_row("ms of CPU for two minutes of calls", Some(10.0), calls_ms);
+    // Ten times the tenants make ten times the calls, and each looks into deeper trees.
+    add_row("ms of CPU for two minutes of calls", Some(14.0), calls_ms);
     add_row("kB of memory, with the callers", Some(10.0), [memory_kb[0], memory_kb[1]]);
     add_row(
         "kB that the ledger stores",

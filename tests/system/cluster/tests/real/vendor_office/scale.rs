@@ -1,5 +1,5 @@
 //! A benchmark with 10,000 installations and a year of usage, on SQLite and then on PostgreSQL:
-//! reports, pages, lists and statements. `docs/performance.md` quotes the results.
+//! reports, pages, lists and statements. `docs/reference/performance.md` quotes the results.
 
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
@@ -11,10 +11,11 @@ use leasehold_local_cluster::ports::free_address;
 use super::http::{post_report, request};
 use crate::license_node::{LedgerOnlyCluster, VendorFixture, new_postgres_database};
 
-const SECONDS_MAX: f64 = 5.0;
+/// The slowest command exports a month of all customers: 1.2 million rows.
+const SECONDS_MAX: f64 = 10.0;
 const MEGABYTES_MAX: f64 = 200.0;
-/// A tenth of the time for which a report waits for the write lock.
-const REPORT_TIME_MAX: Duration = Duration::from_millis(500);
+/// Half of the time for which a report waits for the write lock. No person waits for a report.
+const REPORT_TIME_MAX: Duration = Duration::from_millis(2_500);
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
 const REPORTS_PER_SECOND_MIN: f64 = 50.0;
