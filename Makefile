@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo screenshot build dist packages ivr sbom check test lint slow sim chaos bench record tools \
+.PHONY: help demo docs screenshot build dist packages ivr sbom check test lint slow sim chaos bench record tools \
 	ci release-check release-check-matrix quick-lint test-packages programs test-programs test-tools
 # Tests that measure time must not run beside a build.
 .NOTPARALLEL:
@@ -29,7 +29,7 @@ REVISION ?= 1
 ADDED_MACHINE := $(if $(filter command line,$(origin MACHINE)),$(MACHINE))
 
 # `scenes` is a part of `chaos`, and `traces` has no verdict.
-RELEASE_CHECKS = lint test demo dist $(filter-out scenes traces,$(call names,scripts/make/slow.mk scripts/make/sim.mk)) chaos bench
+RELEASE_CHECKS = lint test demo docs dist $(filter-out scenes traces,$(call names,scripts/make/slow.mk scripts/make/sim.mk)) chaos bench
 
 STAGE := @scripts/make/stage
 # For what users run: see .cargo/config.toml.
@@ -42,6 +42,10 @@ help: ## List the targets
 
 demo: ## See it work: three sites, 300 engines, two kills (ARGS=--keep leaves it running)
 	@scripts/demo $(ARGS)
+
+docs: ## Build the manual as a site with search, into target/manual
+	$(STAGE) "tools" scripts/setup docs
+	$(STAGE) "manual" scripts/build/manual
 
 screenshot: test-packages programs ## Take the README's picture of a failover in the demo, into docs/images
 	$(STAGE) "font" scripts/setup screenshot
@@ -94,7 +98,7 @@ release-check: ## Before a release: every test, simulation and benchmark, as roo
 	$(if $(filter-out $(RELEASE_CHECKS),$(T)),$(error T=$(T) is unknown. Expected some of: $(RELEASE_CHECKS)))
 	@scripts/release/release-check target/release-check $(or $(T),$(RELEASE_CHECKS))
 
-slow: ## Run one suite of long tests (T=NAME), or all suites: as root, for hours; some rewrite docs/testing/results
+slow: ## Run one suite of long tests (T=NAME), or all suites: as root, for hours; some rewrite docs/internals/results
 	@$(call run,scripts/make/slow.mk,$(or $(T),$(call names,scripts/make/slow.mk)))
 
 sim: ## Run a long simulation on all cores: that of a cluster, or T=NAME
@@ -103,7 +107,7 @@ sim: ## Run a long simulation on all cores: that of a cluster, or T=NAME
 chaos: test-programs scenes ## Faults on real processes under load, as root on disks and around the nodes too (MINUTES=30 SEED=1)
 	$(STAGE) "a failover during each breakdown" $(SLOW_TESTS) --test real surroundings:: --success-output immediate
 	$(STAGE) "chaos, $(MINUTES) minutes" target/debug/leasehold-chaos --minutes $(MINUTES) --seed $(SEED) \
-		--results docs/testing/results/chaos.json
+		--results docs/internals/results/chaos.json
 
 bench: build packages ## Measure the release build and the SDK, also beside Redis and PostgreSQL; note the results
 	$(STAGE) "tools" scripts/setup bench

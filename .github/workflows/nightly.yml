@@ -52,4 +52,4 @@ jobs:
           name: ${{ matrix.target }}
           path: |
             target/release-check
-            docs/testing/results
+            docs/internals/results

@@ -656,7 +656,7 @@ groups:
           summary: "A client of {{ $labels.instance }} takes all that one may: {{ $labels.limit }} of {{ $labels.listener }}"
           description: >-
             Other clients are not affected. The client is a fleet with one address or name, a faulty engine, or an attacker:
-            see "Client limits" in docs/security.md.
+            see "Client limits" in docs/reference/limits.md.
   - name: leasehold-certificates
     rules:
       - alert: LeaseholdCertificatesRejected

@@ -4,7 +4,7 @@ SEEDS ?= 100000
 # How many cases each test of `fuzz` runs.
 CASES ?= 100000
 
-RESULTS := docs/testing/results
+RESULTS := docs/internals/results
 SIMULATOR := cargo run --locked --profile sim --package leasehold-sim --
 
 cluster: tools ## Nodes and engines under faults, with tenants, unlimited autonomy, and neither (SEEDS=100000)

@@ -6,8 +6,8 @@ SECONDS ?= 600
 UPGRADES ?= 10
 # How often `stops` stops the leader.
 STOPS ?= 50
-# How many minutes `clients` runs. The default of MINUTES is that of `make chaos`.
-CLIENT_MINUTES := $(if $(filter command line,$(origin MINUTES)),$(MINUTES),10)
+# The default of MINUTES is that of `make chaos`. Other suites have their own.
+minutes_or = $(if $(filter command line,$(origin MINUTES)),$(MINUTES),$(1))
 
 SLOW_PROFILE := scripts/tools/nextest --workspace --profile slow
 SLOW_TESTS := $(SLOW_PROFILE) --run-ignored all
@@ -34,7 +34,7 @@ cargo-install: test-packages ## Install from a git URL with and without Cargo.lo
 	$(STAGE) "cargo install" tests/system/install/cargo/run
 
 clients: test-tools ## The engines in examples call while their nodes have faults (MINUTES=10)
-	$(STAGE) "engines in three languages" env LEASEHOLD_MINUTES=$(CLIENT_MINUTES) \
+	$(STAGE) "engines in three languages" env LEASEHOLD_MINUTES=$(call minutes_or,10) \
 		scripts/tools/test-tools $(MEASURED_TESTS) --test real examples::engines_in_three_languages
 
 dashboard: test-packages programs ## All pages and twelve incidents in Chromium, as root; screenshots in target/dashboard
@@ -90,6 +90,10 @@ sdk: packages test-programs ## Install each SDK, try it through faults and under
 
 service: test-programs ## How many callers each fault denies while units are free, at 70, 90 and 100 % load
 	$(STAGE) "service through faults" $(MEASURED_TESTS) --test real --filterset 'test(/^service::/)'
+
+soak: test-packages build test-programs ## All features together on the release build: memory, files and threads stay level (MINUTES=60)
+	$(STAGE) "soak" env LEASEHOLD_PROGRAM="$(CURDIR)/target/release/leasehold" LEASEHOLD_MINUTES=$(call minutes_or,60) \
+		$(MEASURED_TESTS) --test real formation::soak::
 
 stops: test-programs ## Stop the leader, also while another node is frozen or stopped (STOPS=50)
 	$(STAGE) "stops" env LEASEHOLD_STOPS=$(STOPS) $(MEASURED_TESTS) --test real planned_stops::

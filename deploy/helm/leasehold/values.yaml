@@ -35,7 +35,7 @@ replicas: 3
 removedNodes: []
 
 # The site (data center) of this release's pods. Install one release for each site, and keep its pods there with
-# nodeSelector or affinity: see docs/kubernetes.md. Don't change the site of a pod that has run.
+# nodeSelector or affinity: see docs/operate/kubernetes.md. Don't change the site of a pod that has run.
 #
 # With several entries, pod 0 gets the first, pod 1 the second, and the list repeats. The scheduler doesn't
 # know these sites, so `east` may be any zone, and two pods of one site may be in different zones.

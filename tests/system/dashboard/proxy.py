@@ -85,7 +85,7 @@ class Proxy:
 
 
 class ManualProxy(Proxy):
-    """The example of docs/dashboard-proxy.md. Only its addresses and files are replaced."""
+    """The example of docs/operate/proxies.md. Only its addresses and files are replaced."""
 
     # Stands for the company's sign-in service. It believes the browser's cookies.
     SIGN_IN_SERVICE = """location = /oauth2/auth {
@@ -117,7 +117,8 @@ class ManualProxy(Proxy):
 
     def examples(self, language):
         """The manual's block for the basic set-up, and that for single sign-on."""
-        manual = (ROOT / "docs/dashboard-proxy.md").read_text()
+        manual = (ROOT / "docs/operate/proxies.md").read_text()
+        manual = manual.split("\n## Browsers to the dashboard\n")[1].split("\n## ")[0]
         blocks = map(textwrap.dedent, re.findall(f"```{language}\n(.*?)```", manual, re.DOTALL))
         pattern = "|".join(map(re.escape, self.replacements))
         return [re.sub(pattern, lambda found: self.replacements[found[0]], it) for it in blocks]

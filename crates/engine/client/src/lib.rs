@@ -82,5 +82,5 @@ pub use usage::Usage;
 
 /// Compiles the examples in the documentation.
 #[cfg(doctest)]
-#[doc = include_str!("../../../../docs/client.md")]
+#[doc = include_str!("../../../../docs/integrate/sdks.md")]
 struct Examples;

@@ -26,7 +26,7 @@ after an upgrade to a wrong image. `lookup` finds nothing under `helm template`.
     {{- if not $isReady -}}
       {{- $down = $podName -}}
     {{- else if and $down (has $podName $ownPods) -}}
-      {{- fail (printf "the pod %s is not ready, and this upgrade would also stop %s, which can cost the quorum: wait for %s, or repair it. If the upgrade can't wait, see \"Upgrade while a pod is down\" in docs/kubernetes.md" $down $podName $down) -}}
+      {{- fail (printf "the pod %s is not ready, and this upgrade would also stop %s, which can cost the quorum: wait for %s, or repair it. If the upgrade can't wait, see \"Upgrade while a pod is down\" in docs/operate/kubernetes.md" $down $podName $down) -}}
     {{- end -}}
   {{- end -}}
 {{- end -}}

@@ -1,4 +1,4 @@
-//! Turns the summaries of simulation runs into the files of docs/testing/results, when
+//! Turns the summaries of simulation runs into the files of docs/internals/results, when
 //! `leasehold-sim` is given `--results`. Each file tells how much was simulated, which faults
 //! occurred, what was checked, and what the simulation does not cover.
 //!

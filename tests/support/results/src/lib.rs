@@ -1,7 +1,7 @@
-//! The schema of the JSON test reports in `docs/testing/results`.
+//! The schema of the JSON test reports in `docs/internals/results`.
 //!
 //! There is one file for each layer of testing, such as the simulator or the model checker. The
-//! program that ran the layer fills in a [`LayerResults`] and writes it. `docs/testing/README.md`
+//! program that ran the layer fills in a [`LayerResults`] and writes it. `docs/internals/testing.md`
 //! describes every field.
 
 use std::collections::BTreeMap;
@@ -85,7 +85,7 @@ pub fn revision() -> String {
     };
     let commit = git(&["rev-parse", "--short", "HEAD"]);
     // Changed result files don't count, because they are no input to any test.
-    let changes = git(&["status", "--porcelain", "--", ".", ":!docs/testing"]);
+    let changes = git(&["status", "--porcelain", "--", ".", ":!docs/internals/results"]);
     let is_clean = changes.is_some_and(|changes| changes.is_empty());
     let mark = if is_clean { "" } else { "+" };
     commit.map_or("unknown".to_owned(), |commit| commit + mark)

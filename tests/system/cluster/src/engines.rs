@@ -95,7 +95,13 @@ impl EngineGroup {
     /// A group whose engines name this tenant in their checkouts.
     #[must_use]
     pub fn for_tenant(tenant: &'static str) -> Self {
-        Self { tenant, ..Self::new() }
+        Self::new().with_tenant(tenant)
+    }
+
+    /// Makes the engines name this tenant in their checkouts.
+    #[must_use]
+    pub fn with_tenant(self, tenant: &'static str) -> Self {
+        Self { tenant, ..self }
     }
 
     /// Makes each call report one recognition.

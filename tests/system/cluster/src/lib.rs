@@ -59,7 +59,7 @@ pub use leasehold_local_cluster::process::NodeProcess;
 pub use operator::vendor_key;
 pub use process::{
     ChildGuard, StartupFailure, cpu_time, exit, expect_startup_failure,
-    expect_startup_failure_with, leasehold_program, node_command,
+    expect_startup_failure_with, leasehold_program, memory_mib, node_command,
 };
 pub use release::{ObservedBehavior, REQUIRED_PREFIX, RecordedRelease, Release, differences};
 pub use settings::{ClusterSettings, NetworkMode};

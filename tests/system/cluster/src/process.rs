@@ -101,3 +101,16 @@ pub fn cpu_time(pid: u32) -> Duration {
     let ticks: u64 = utime_and_stime.map(|field| field.parse::<u64>().expect("a number")).sum();
     Duration::from_millis(MS_PER_TICK * ticks)
 }
+
+/// The resident memory of a process.
+///
+/// # Panics
+/// If it has ended.
+#[must_use]
+pub fn memory_mib(pid: u32) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
+    let status = status.expect("it runs");
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    let kib = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<u64>().ok());
+    kib.expect("a size") / 1_024
+}

@@ -21,7 +21,7 @@ from pathlib import Path
 IDLE_MS_MAX = 3_000
 # The units of a removed node may also be frozen for a checkout's lifetime and a margin.
 IDLE_AFTER_REMOVAL_MS_MAX = IDLE_MS_MAX + 31_000
-# Those of a lost site are frozen only after an election and a lease: see docs/sites.md.
+# Those of a lost site are frozen only after an election and a lease: see docs/operate/sites.md.
 IDLE_AFTER_LOSS_MS_MAX = IDLE_AFTER_REMOVAL_MS_MAX + 2_000 + 10_000
 
 

@@ -1,4 +1,4 @@
-# Sourced by `run`: two releases and a witness outside Kubernetes, by the steps of docs/kubernetes.md. Nodes and
+# Sourced by `run`: two releases and a witness outside Kubernetes, by the steps of docs/operate/kubernetes.md. Nodes and
 # engines reach the pods only through their external Services.
 # shellcheck shell=bash disable=SC2154 # `run` and ../common set the variables
 

@@ -239,7 +239,7 @@ async fn nodes_operators_and_engines_can_use_certificates_of_common_cas() {
     }
 }
 
-/// The steps of a CA rotation in docs/security.md. Both CAs have the same name.
+/// The steps of a CA rotation in docs/operate/security.md. Both CAs have the same name.
 #[tokio::test]
 async fn a_ca_is_rotated_while_nodes_and_operators_keep_their_connections() {
     for profile in &CA_PROFILES {

@@ -122,7 +122,7 @@ fn a_report_may_have_unknown_fields_but_not_another_format() {
 }
 
 /// Pins the fields of the sample report, because they leave the customer's site. Before a new one
-/// is sent, docs/vendor-reporting.md must describe it, and the vendor's customers must know of it.
+/// is sent, docs/operate/vendor-reporting.md must describe it, and the vendor's customers must know of it.
 #[test]
 fn a_report_has_these_fields_and_no_other() {
     let report = report();

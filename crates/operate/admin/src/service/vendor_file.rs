@@ -19,7 +19,7 @@ pub(super) fn parse_envelope(file: &[u8]) -> Result<Vec<u8>, Status> {
         return Err(Status::invalid_argument(
             "this file is not an entitlement: expected the JSON file that the vendor has signed. If \
              it is a license of an older system, ask the vendor for an activation code: see \
-             docs/migration.md",
+             docs/start/migration.md",
         ));
     }
     Ok(envelope)
@@ -58,7 +58,7 @@ mod tests {
             b"\x89\x00\xFF\x17",
         ] {
             let status = parse_envelope(file).unwrap_err();
-            assert!(status.message().contains("docs/migration.md"), "{status}");
+            assert!(status.message().contains("docs/start/migration.md"), "{status}");
         }
     }
 

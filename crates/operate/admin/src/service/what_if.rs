@@ -84,7 +84,7 @@ pub(crate) fn half_of_votes_warning(ledger: &Ledger, new_node: NodeId) -> Option
     Some(format!(
         "with node {new_node}, site {site} has {site_votes} of {total_votes} votes: if that site fails, no majority is left, and \
          nodes grant no licenses. Add a node in another site, too. With only two sites, give each a set with an unlimited \
-         autonomy instead: see docs/two-data-centers.md"
+         autonomy instead: see docs/operate/two-data-centers.md"
     ))
 }
 

@@ -164,7 +164,7 @@ fn read_entitlement_file(path: &Path) -> anyhow::Result<Vec<u8>> {
     anyhow::ensure!(
         (1..=ENTITLEMENT_BYTES_MAX as u64).contains(&length),
         "{} has {length} bytes: an entitlement has 1 to {ENTITLEMENT_BYTES_MAX}; give the vendor's \
-         file as it was delivered. For a license of an older system, see docs/migration.md",
+         file as it was delivered. For a license of an older system, see docs/start/migration.md",
         path.display()
     );
     let bytes = std::fs::read(path).with_context(unreadable)?;

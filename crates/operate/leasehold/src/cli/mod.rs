@@ -63,7 +63,8 @@ use std::process::ExitCode;
 
 use admin::AdminTarget;
 use anyhow::Context;
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use leasehold_help::CommandGroup;
 pub use print::{Exit, Failure, Output};
 
 /// Leasehold grants license units to speech engines, from one node or from a cluster of nodes.
@@ -72,8 +73,7 @@ pub use print::{Exit, Failure, Output};
     name = "leasehold",
     version,
     arg_required_else_help = true,
-    after_help = EXIT_CODES,
-    max_term_width = 100
+    after_help = EXIT_CODES
 )]
 struct CliArguments {
     /// How results are printed.
@@ -82,6 +82,38 @@ struct CliArguments {
     #[command(subcommand)]
     command: CliCommand,
 }
+
+const GROUPS: &[CommandGroup] = &[
+    CommandGroup { heading: "Run nodes", names: &["demo", "serve", "config", "certs", "bench"] },
+    CommandGroup {
+        heading: "Watch and diagnose",
+        names: &[
+            "status",
+            "dashboard",
+            "who",
+            "denials",
+            "explain",
+            "history",
+            "events",
+            "outage",
+            "audit",
+            "doctor",
+        ],
+    },
+    CommandGroup {
+        heading: "Manage licenses",
+        names: &["entitlement", "cloud", "set", "usage", "policy", "evict"],
+    },
+    CommandGroup {
+        heading: "Manage the cluster",
+        names: &["cluster", "node", "site", "failover", "backup", "recover"],
+    },
+    CommandGroup {
+        heading: "Act as an engine",
+        names: &["run", "checkout", "renew", "checkin", "health"],
+    },
+    CommandGroup { heading: "Set up a shell", names: &["completions", "man"] },
+];
 
 /// These codes never change, so that scripts can rely on them.
 const EXIT_CODES: &str = "\
@@ -183,7 +215,8 @@ enum CliCommand {
 /// Parses the command line, runs the command and returns the exit code.
 #[must_use]
 pub fn main() -> ExitCode {
-    let arguments = CliArguments::parse();
+    let matches = leasehold_help::with_groups(CliArguments::command(), GROUPS).get_matches();
+    let arguments = CliArguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     run(arguments).unwrap_or_else(|failure| failure.report())
 }
 

@@ -10,7 +10,7 @@ use clap::Args;
 use leasehold_server::config::NodeConfig;
 use leasehold_server::{Node, StartError, Telemetry};
 use leasehold_transport::BindError;
-use leasehold_types::entitlement::{Date, Entitlement, FORMAT, FeatureLine, LicenseSet, SetKind};
+use leasehold_types::entitlement::{Date, Entitlement, FORMAT, FeatureLine, LicenseSet};
 use leasehold_types::names::ClusterId;
 use serde::Serialize;
 use tempfile::TempDir;

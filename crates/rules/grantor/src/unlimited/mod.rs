@@ -1,5 +1,5 @@
 //! The grantor's side of an unlimited autonomy, which needs no leader and survives a restart
-//! (`docs/adr/0028-unlimited-autonomy.md`).
+//! (`docs/internals/adr/0028-unlimited-autonomy.md`).
 //!
 //! | module | decides |
 //! |---|---|

@@ -3,7 +3,7 @@
 //! A receipt alone does not prove that. Suppose call `a` checks in at node X, and the answer is
 //! lost. X grants the unit to `b`, and dies. Now the receipts of `a` and `b` name the same unit, so
 //! the repeated check-in of `a` must not free it. There are two proofs
-//! (`docs/adr/0027-units-follow-their-calls.md`):
+//! (`docs/internals/adr/0027-units-follow-their-calls.md`):
 //!
 //! * A node that stops *lists* its running calls. The ledger binds each call's units to it, as a move
 //!   would, so other receipts can't get them.

@@ -1,4 +1,4 @@
-//! Unlimited autonomy: units that time never frees (`docs/adr/0028-unlimited-autonomy.md`).
+//! Unlimited autonomy: units that time never frees (`docs/internals/adr/0028-unlimited-autonomy.md`).
 //!
 //! Their *holder* records them on its disk, and may grant them after any restart. So they belong to a data
 //! directory, and not to a lease:

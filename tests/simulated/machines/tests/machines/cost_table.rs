@@ -2,7 +2,7 @@
 
 #![allow(clippy::print_stdout)] // Figures for people.
 
-/// A table of `docs/testing/results/bench.txt`: a row for each cost, and a column for each size.
+/// A table of `docs/internals/results/bench.txt`: a row for each cost, and a column for each size.
 pub(crate) struct CostTable {
     /// The prefix of each printed line, by which `scripts/measure/bench` finds the table.
     name: &'static str,

@@ -1,5 +1,5 @@
 //! Microbenchmarks: the CPU time of the state machines at several sizes. `make bench` runs the
-//! ignored tests in a release build, and copies their tables into `docs/testing/results/bench.txt`. A test
+//! ignored tests in a release build, and copies their tables into `docs/internals/results/bench.txt`. A test
 //! fails if a cost is above its limit.
 //!
 //! A node's *grantor* grants license units to engines. It *draws* them from the reserve of the

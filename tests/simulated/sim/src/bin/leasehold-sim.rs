@@ -1,6 +1,6 @@
 //! The command line of the deterministic simulator. It runs a range of seeds, replays one seed with
 //! a trace, or searches for the seeds that detect each mutation (a rule of the design that is
-//! removed on purpose). It can write the results to a file for docs/testing/results. See [`USAGE`].
+//! removed on purpose). It can write the results to a file for docs/internals/results. See [`USAGE`].
 
 use std::io::{self, Write};
 use std::ops::Range;

@@ -119,8 +119,13 @@ fn parse_required(help: &str) -> Vec<String> {
 
 /// The names of the subcommands in a help text, and their aliases.
 fn parse_subcommands(help: &str) -> impl Iterator<Item = &str> {
-    let section = help.split_once("\nCommands:\n").map_or("", |(_, rest)| rest);
-    let section = section.split("\n\n").next().unwrap_or_default();
+    // Only programs take `--version`. They list their commands in groups, before the options.
+    let section = if help.contains("-V, --version") {
+        between(help, "\nUsage:", "\nOptions:")
+    } else {
+        between(help, "\nCommands:\n", "\n\n")
+    };
+    let section = section.unwrap_or_default();
     let names = section.lines().filter_map(entry_name);
     // `[alias: a]` or `[aliases: a, b]`
     let alias_lists = section.split("[alias").skip(1).filter_map(|rest| between(rest, ":", "]"));

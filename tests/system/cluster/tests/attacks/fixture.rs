@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use leasehold_cluster_tests::{
     CallPattern, ChildGuard, Cluster, ClusterSettings, EngineGroup, assert_no_loss_or_over_issue,
-    cpu_time, http_get, parse_metric, sleep_for, wait_for_running_calls,
+    cpu_time, http_get, memory_mib, parse_metric, sleep_for, wait_for_running_calls,
 };
 use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
 use leasehold_transport::{Identity, Role};
@@ -120,7 +120,7 @@ impl AttackFixture {
     /// * New calls wait at most three times as long as when other work keeps all processors busy.
     /// * The node takes at most `max_memory_growth_mib` more memory.
     /// * The node had at least `min_connections` connections at the same time.
-    #[expect(clippy::print_stdout, reason = "what is measured stands in docs/testing")]
+    #[expect(clippy::print_stdout, reason = "what is measured stands in docs/internals/results")]
     pub(crate) async fn assert_withstands(
         mut self,
         attack_name: &str,
@@ -263,13 +263,4 @@ impl AttackFixture {
 fn attack_duration() -> Duration {
     let configured = std::env::var("LEASEHOLD_ATTACK_SECONDS");
     Duration::from_secs(configured.map_or(ATTACK_S, |seconds| seconds.parse().expect("seconds")))
-}
-
-/// The resident memory of a process.
-pub(crate) fn memory_mib(pid: u32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
-    let status = status.expect("it runs");
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<u64>().ok());
-    kib.expect("a size") / 1_024
 }

@@ -8,11 +8,11 @@
 use std::time::{Duration, Instant};
 
 use leasehold_cluster_tests::{
-    Cluster, ClusterSettings, http_get, parse_metric, run_admin, start_enrolled,
+    Cluster, ClusterSettings, http_get, memory_mib, parse_metric, run_admin, start_enrolled,
 };
 use leasehold_local_cluster::ports::free_address;
 
-use crate::fixture::{AttackProcess, SERIAL_LOCK, memory_mib};
+use crate::fixture::{AttackProcess, SERIAL_LOCK};
 
 const ATTACK_DURATION: Duration = Duration::from_secs(10);
 /// The License Node's limit of connections. Each of three addresses tries to have so many.

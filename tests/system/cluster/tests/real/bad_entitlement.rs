@@ -66,7 +66,7 @@ fn rejection_cases(valid: &Entitlement) -> Vec<RejectionCase> {
         ),
         ("truncated", signed[..signed.len() / 2].to_vec(), &["cut off"]),
         ("garbage", b"garbage".to_vec(), &["not an entitlement"]),
-        ("legacy", b"FEATURE asr acme 1.0 permanent 8".to_vec(), &["docs/migration.md"]),
+        ("legacy", b"FEATURE asr acme 1.0 permanent 8".to_vec(), &["docs/start/migration.md"]),
         ("empty", Vec::new(), &["0 bytes"]),
         (
             "overflow of units",

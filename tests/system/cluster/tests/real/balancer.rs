@@ -1,12 +1,15 @@
 //! Engines that reach the cluster only through Debian's HAProxy, with the manual's configuration.
 
+use std::net::SocketAddr;
+use std::path::Path;
 use std::time::Duration;
 
 use leasehold_client::connection::Connection;
 use leasehold_client::{ClientConfig, new_request_id};
 use leasehold_cluster_tests::{
-    CallPattern, Cluster, ClusterSettings, EngineGroup, NetworkMode, assert_no_loss_or_over_issue,
-    run_admin, run_offline_cli, sleep_checkout_ttl, wait_for_running_calls, wait_until,
+    CallPattern, Cluster, ClusterSettings, EngineGroup, NetworkMode, NodePorts,
+    assert_no_loss_or_over_issue, run_admin, run_offline_cli, sleep_checkout_ttl,
+    wait_for_running_calls, wait_until,
 };
 use leasehold_local_cluster::ports::free_address;
 use leasehold_wire::v1;
@@ -88,22 +91,8 @@ impl Scene {
         let mut cluster = Cluster::start(settings, 3, ENTITLED).await;
         let leader = cluster.leader(1).await;
         let [node, other] = other_nodes(leader);
-        let address = free_address().unwrap();
-        let mut text = include_str!("../../../../../deploy/haproxy.cfg")
-            .replace("bind :7400", &format!("bind {address}"))
-            .replace(" check-ssl ca-file /etc/haproxy/leasehold-ca.pem", "")
-            .replace("leastconn", "first");
-        for (number, id) in (1..).zip([node, other, leader]) {
-            let ports = cluster.layout(id).ports;
-            let server = format!("{} port {}", ports.engines, ports.http.port());
-            text = text.replace(&format!("node-{number}.example.com:7400 port 7403"), &server);
-        }
-        let file = cluster.path("haproxy.cfg");
-        std::fs::write(&file, text).unwrap();
-        let mut haproxy = Command::new("/usr/sbin/haproxy");
-        let haproxy = haproxy.args(["-db", "-n", "100", "-f"]).arg(file).kill_on_drop(true).spawn();
-        wait_until("HAProxy listens", TIMEOUT, async || std::net::TcpStream::connect(address).ok())
-            .await;
+        let ports = [node, other, leader].map(|id| cluster.layout(id).ports);
+        let (address, haproxy) = start_haproxy(&cluster.path("haproxy.cfg"), ports, "first").await;
 
         let mut config = cluster.engine_config(&[node], "");
         config.endpoints[0].address = address.to_string();
@@ -112,7 +101,7 @@ impl Scene {
         wait_for_running_calls(engines.use_log(), LONG_CALLS.concurrent_calls, TIMEOUT).await;
         engines.add(1, &config, SHORT_CALLS);
         wait_for_running_calls(engines.use_log(), LONG_CALLS.concurrent_calls + 1, TIMEOUT).await;
-        Self { cluster, node, config, engines, _haproxy: haproxy.unwrap() }
+        Self { cluster, node, config, engines, _haproxy: haproxy }
     }
 
     async fn finish(mut self) {
@@ -121,4 +110,28 @@ impl Scene {
         assert_no_loss_or_over_issue(self.engines.use_log(), ENTITLED);
         assert_eq!(self.engines.errors().all(), []);
     }
+}
+
+/// Starts HAProxy in front of three nodes, with the algorithm `balance`. Returns its address.
+pub(crate) async fn start_haproxy(
+    file: &Path,
+    nodes: [NodePorts; 3],
+    balance: &str,
+) -> (SocketAddr, Child) {
+    let address = free_address().unwrap();
+    let mut text = include_str!("../../../../../deploy/haproxy.cfg")
+        .replace("bind :7400", &format!("bind {address}"))
+        .replace(" check-ssl ca-file /etc/haproxy/leasehold-ca.pem", "")
+        .replace("leastconn", balance);
+    for (number, ports) in (1..).zip(nodes) {
+        let server = format!("{} port {}", ports.engines, ports.http.port());
+        text = text.replace(&format!("node-{number}.example.com:7400 port 7403"), &server);
+    }
+    std::fs::write(file, text).unwrap();
+    let mut haproxy = Command::new("/usr/sbin/haproxy");
+    let haproxy =
+        haproxy.args(["-db", "-n", "100", "-f"]).arg(file).kill_on_drop(true).spawn().unwrap();
+    wait_until("HAProxy listens", TIMEOUT, async || std::net::TcpStream::connect(address).ok())
+        .await;
+    (address, haproxy)
 }

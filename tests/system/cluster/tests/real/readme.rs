@@ -15,26 +15,25 @@ use tokio::process::Command;
 const SKIPPED_BLOCKS: [(&str, &str); 1] =
     [("make ", "builds programs, and runs tests, even this one")];
 /// Pages that are not run, each with the reason.
-const SKIPPED_PAGES: [(&str, &str); 2] = [
-    (
-        "troubleshooting.md",
-        "its commands are for a broken cluster under systemd, on several machines",
-    ),
-    ("writing.md", "has no commands"),
-];
+const SKIPPED_PAGES: [(&str, &str); 1] = [(
+    "troubleshooting.md",
+    "its commands are for a broken cluster under systemd, on several machines",
+)];
 /// Pages whose commands begin in an empty folder.
 const STANDALONE_PAGES: [&str; 6] = [
-    "configuration.md",
-    "development.md",
-    "install.md",
-    "license-node.md",
-    "license-node-api.md",
-    "tenants.md",
+    "reference/configuration.md",
+    "start/development-node.md",
+    "operate/install.md",
+    "vendor/license-node.md",
+    "vendor/api.md",
+    "operate/tenants.md",
 ];
-const TUTORIAL: &str = "tutorial.md";
+const TUTORIAL: &str = "start/tutorial.md";
 /// Pages whose commands continue with the three nodes of the tutorial.
-const PAGES_AFTER_TUTORIAL: [&[&str]; 2] =
-    [&["membership.md", "upgrade.md", "security.md"], &["sites.md"]];
+const PAGES_AFTER_TUTORIAL: [&[&str]; 2] = [
+    &["operate/membership.md", "operate/upgrade.md", "operate/security.md"],
+    &["operate/sites.md"],
+];
 /// How the addresses on the pages begin. The test uses others, because this machine may use these
 /// ports for something else.
 const ADDRESS_PREFIXES: [&str; 2] = ["127.0.0.1:74", "127.0.0.1:75"];
@@ -84,9 +83,13 @@ async fn the_commands_of_other_pages_work_in_an_empty_folder() {
 
 #[test]
 fn every_page_with_commands_is_run_or_left_out_for_a_reason() {
-    for page in docs_dir().read_dir().unwrap().map(|entry| entry.unwrap().path()) {
-        let name = page.file_name().unwrap().to_str().unwrap();
-        if !page.is_file() || command_blocks(&std::fs::read_to_string(&page).unwrap()).is_empty() {
+    let mut paths = vec![docs_dir().to_owned()];
+    while let Some(page) = paths.pop() {
+        paths.extend(page.read_dir().into_iter().flatten().map(|entry| entry.unwrap().path()));
+        let name = page.strip_prefix(docs_dir()).unwrap().to_str().unwrap();
+        if page.extension() != Some("md".as_ref())
+            || command_blocks(&std::fs::read_to_string(&page).unwrap()).is_empty()
+        {
             continue;
         }
         let is_known = name == TUTORIAL

@@ -9,4 +9,5 @@ mod fixture;
 mod founding;
 mod load;
 mod replacement;
+mod soak;
 mod wrong_commands;

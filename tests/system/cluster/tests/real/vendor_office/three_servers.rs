@@ -117,7 +117,7 @@ fn inject_faults(vendor: &VendorFixture, servers: &mut [NodeProcess], load: &Loa
     load.wait_for_progress("the end of the freeze");
 }
 
-/// The balancing of `docs/license-node-ha.md`, with a shorter timeout.
+/// The balancing of `docs/operate/proxies.md`, with a shorter timeout.
 fn balance(name: &str, listen: SocketAddr, servers: [SocketAddr; 3]) -> String {
     let servers =
         servers.map(|address| format!("server {address} max_fails=1 fail_timeout=5s;")).concat();

@@ -1,0 +1,48 @@
+//! Presents a program's commands by task: in `--help`, and in the manual's [`reference`](mod@reference).
+
+pub mod reference;
+
+use std::fmt::Write;
+
+use clap::Command;
+use clap::builder::StyledStr;
+
+const MAX_WIDTH: usize = 100;
+
+/// The commands for one task.
+#[derive(Clone, Copy, Debug)]
+pub struct CommandGroup {
+    pub heading: &'static str,
+    pub names: &'static [&'static str],
+}
+
+impl CommandGroup {
+    fn commands<'a>(&self, program: &'a Command) -> impl Iterator<Item = &'a Command> {
+        self.names.iter().filter_map(|name| program.find_subcommand(name))
+    }
+}
+
+/// Replaces the list of commands in the program's help by one list for each group.
+#[must_use]
+pub fn with_groups(program: Command, groups: &[CommandGroup]) -> Command {
+    // clap has one heading for all subcommands, so each group is rendered as a program of its own.
+    let mut lists = StyledStr::new();
+    for group in groups {
+        let summaries = group.names.iter().zip(group.commands(&program)).map(|(name, command)| {
+            Command::new(name).about(command.get_about().cloned().unwrap_or_default())
+        });
+        let mut list = Command::new(group.heading)
+            .subcommands(summaries)
+            .subcommand_help_heading(group.heading)
+            .disable_help_flag(true)
+            .disable_help_subcommand(true)
+            .max_term_width(MAX_WIDTH)
+            .help_template("{all-args}");
+        let _ = writeln!(lists, "{}", list.render_help().ansi());
+    }
+    let style = *program.get_styles().get_header();
+    program.max_term_width(MAX_WIDTH).help_template(format!(
+        "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{}{style}Options:{style:#}\n{{options}}{{after-help}}",
+        lists.ansi()
+    ))
+}
