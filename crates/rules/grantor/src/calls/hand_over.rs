@@ -109,6 +109,7 @@ impl Grantor {
         let id = receipt.checkout;
         self.resume_on_superseded_lines(now, &receipt);
         self.claim_inherited(now, &receipt);
+        self.claim_after_move(now, &receipt);
         // A checkout that is not in the table has certainly ended only if this node granted it
         // under the current lease and has not handed it over (`has_ended_here`).
         if self.checkouts.get(id).is_none() && !self.has_ended_here(&receipt) {

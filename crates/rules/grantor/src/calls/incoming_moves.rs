@@ -534,6 +534,7 @@ impl Grantor {
                 self.moves.get(*id).filter(|waiting| waiting.phase == MovePhase::Arriving);
             if let Some(receipt) = arriving.map(|waiting| waiting.receipt.clone())
                 && !self.resume_on_superseded_lines(now, &receipt)
+                && !self.claim_after_move(now, &receipt)
             {
                 // A receipt from before a switch of pools leads here, although the call has moved on.
                 if self.outgoing_moves.departed.contains(*id) && !self.has_pending_checkin(*id) {

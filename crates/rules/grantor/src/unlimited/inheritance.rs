@@ -204,6 +204,34 @@ impl Grantor {
         true
     }
 
+    /// Enters a call that had moved to an earlier process, if its engine still has the former node's receipt.
+    /// Call this only after the ledger has said that the receipt leads here. Returns whether it did.
+    pub(crate) fn claim_after_move(&mut self, now: Now, receipt: &Receipt) -> bool {
+        let id = receipt.checkout;
+        let Some(grace) = &mut self.inheritance.grace else { return false };
+        if receipt.node == self.config.node || self.checkouts.get(id).is_some() {
+            return false;
+        }
+        let (mut arrived, mut missing) = (Vec::new(), Vec::new());
+        for line in receipt.lines.iter() {
+            let of_call = (id, AllocationId(0))..=(id, AllocationId(u64::MAX));
+            let mut same_units = grace.bound.extract_if(of_call, |_, bound| {
+                (bound.pool, bound.units) == (line.pool, line.units)
+            });
+            match same_units.next() {
+                Some((_, bound)) => arrived.push(bound),
+                None => missing.push(*line),
+            }
+        }
+        if arrived.is_empty() {
+            return false;
+        }
+        self.counters.reclaimed += 1;
+        self.record_moved_checkout(now, id, receipt.tag, arrived, missing);
+        self.schedule_merge(now, id);
+        true
+    }
+
     fn claimable_lines(&mut self, now: Moment, receipt: &Receipt) -> Option<ReceiptLines> {
         let grace = self.inheritance.grace.as_ref()?;
         let id = receipt.checkout;
