@@ -90,7 +90,7 @@ def test_a_feature_is_exhausted_until_a_backup_set_is_activated(one_node, sign_i
     person.screenshot("incident-03-exhausted")
     person.follow("Explain")
     person.sees("At east, the checkout is denied as EXHAUSTED")
-    person.sees("no: on standby")
+    person.sees("no: not active")
     person.sees(re.compile("ivr-2.*6 of 6.*went without"), within="#last-denials")
     person.go_to("Overview")
     person.follow("Activate backup")

@@ -161,7 +161,7 @@ fn describe_reason(denial: &Denial) -> &'static str {
         Reason::CutOff => "the node can't reach the leader",
         Reason::Draining => "the node is being stopped, or an operator has drained its site",
         Reason::Quarantined => "an operator has fenced the node, so it grants nothing",
-        Reason::NotReady => "the node is not ready yet",
+        Reason::NotReady => "this node can't serve the request now, but another one may",
         Reason::ReceiptInvalid => "the receipt is of another cluster or client, or was altered",
         Reason::ReceiptExpired => "the receipt's checkout has ended",
         Reason::RequestReused => "the request id was used before with other content",

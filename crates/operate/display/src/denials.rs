@@ -89,8 +89,10 @@ pub fn describe_obstacle(obstacle: SetObstacle) -> &'static str {
         SetObstacle::NotStarted => "no: the contract has not begun",
         SetObstacle::ContractEnded => "no: the contract has ended",
         SetObstacle::MaintenanceEnded => "no: the engine is newer than the maintenance",
-        SetObstacle::Standby => "no: on standby until an outage or an operator activates it",
-        SetObstacle::AwayFromHome => "no: for another site while that site is up",
+        SetObstacle::Standby => "no: not active until an outage or an operator activates it",
+        SetObstacle::AwayFromHome => {
+            "no: for another site while that site is up or holds the units"
+        }
         SetObstacle::SiteDrained => "no: an operator has drained this site",
     }
 }

@@ -112,7 +112,7 @@ pub(super) async fn acknowledge_outages(
     });
     if !exists {
         return Err(Status::not_found(format!(
-            "there is no outage {up_to}: see `leasehold outage list`"
+            "there is no outage {up_to}: see `leasehold outage list`. Outages of single sites need no acknowledgment"
         )));
     }
     if !was_so {

@@ -112,14 +112,16 @@ impl From<Option<v1::CallerStatus>> for CallersOutput {
 
 impl CallersOutput {
     /// Names the cause in the first line, because the cluster's counts end with the last leader.
-    pub(super) fn with_leader(self, leader: Option<u64>) -> Self {
+    pub(super) fn with_leader(self, leader: Option<u64>, holds_unlimited: bool) -> Self {
         if leader.is_some() {
             return self;
         }
-        let first = line(
-            "callers",
-            "this node has no leader, so it stops granting licenses. It can't tell if other nodes serve",
-        );
+        let outlook = if holds_unlimited {
+            "this node has no leader. When its lease ends, only sets with an autonomy can serve"
+        } else {
+            "this node has no leader, so it stops granting licenses. It can't tell if other nodes serve"
+        };
+        let first = line("callers", outlook);
         Self { text: first + self.text.split_once('\n').map_or("", |(_, rest)| rest), ..self }
     }
 

@@ -286,7 +286,13 @@ impl FailoverStatus {
     pub(super) fn correct_without_leader(&mut self, leaderless: &LeaderlessStatus) {
         for site in &mut self.sites {
             match leaderless.is_site_reachable(&site.name) {
-                Some(false) => (site.state, site.note) = ("down", "no node answers".to_owned()),
+                Some(false) => {
+                    if site.state != "down" {
+                        // The ledger's time is that of the state before. Only a leader records the failure.
+                        site.for_ms = 0;
+                    }
+                    (site.state, site.note) = ("down", "no node answers".to_owned());
+                }
                 Some(true) if site.note.is_empty() => {
                     site.note = "its nodes wait for a leader".to_owned();
                 }
@@ -313,6 +319,9 @@ impl From<v1::BackupSet> for BackupSetRow {
     fn from(set: v1::BackupSet) -> Self {
         let state = set_state_name(set.state());
         let mut remarks: Vec<String> = set.causes.iter().map(cause_text).collect();
+        if set.state() == v1::SetState::Draining {
+            remarks.push("waits until its calls have ended or got production units".to_owned());
+        }
         if let Some(v1::Activation { site, in_ms }) = set.next {
             let delay = format_duration(in_ms);
             remarks.push(format!("becomes active for {site} in {delay} unless {site} recovers"));
@@ -365,7 +374,7 @@ pub(super) fn text(status: &FailoverStatus) -> String {
         sites.add_row([
             site.name.clone(),
             site.state.to_owned(),
-            format_duration(site.for_ms),
+            if site.for_ms == 0 { "-".to_owned() } else { format_duration(site.for_ms) },
             site.outage.map_or("-".to_owned(), |number| number.to_string()),
             site.note.clone(),
         ]);

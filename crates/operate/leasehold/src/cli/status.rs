@@ -215,6 +215,11 @@ impl From<v1::StatusResponse> for ClusterStatus {
     fn from(status: v1::StatusResponse) -> Self {
         let hex_if_present = |id: &[u8]| (!id.is_empty()).then(|| hex(id));
         let open = status.nodes.iter().filter(|node| node.accepts_anonymous_engines);
+        let holds_unlimited = status.nodes.iter().any(|node| {
+            node.node_id == status.answering_node
+                && node.units_unlimited > 0
+                && node.lease() != v1::LeaseState::Fenced
+        });
         let open_nodes = open.map(|node| node.node_id).collect();
         Self {
             level_held_back_by: nodes_holding_level_back(&status),
@@ -240,7 +245,7 @@ impl From<v1::StatusResponse> for ClusterStatus {
             removed_units_free_in_ms: status.removed_units_free_in_ms,
             open_nodes,
             callers: CallersOutput::from(status.callers)
-                .with_leader(status.leader)
+                .with_leader(status.leader, holds_unlimited)
                 .with_isolation(status.isolated_service),
             warnings: status.warnings,
             sites: status.sites.into_iter().map(SiteStatusRow::from).collect(),

@@ -291,6 +291,14 @@ fn without_a_majority_the_status_shows_no_leader_and_silent_sites() {
 }
 
 #[test]
+fn a_holder_of_unlimited_units_does_not_say_that_it_stops_granting() {
+    let mut status = v1::StatusResponse { leader: None, ..example_status() };
+    status.nodes.iter_mut().for_each(|node| node.units_unlimited = 5);
+    let text = status::text(&status.into());
+    assert!(text.contains("only sets with an autonomy can serve"), "{text}");
+}
+
+#[test]
 fn the_text_of_a_status_has_not_changed() {
     let text = status::text(&status::ClusterStatus::from(example_status()));
     assert_eq!(text, include_str!("golden/status.txt"));

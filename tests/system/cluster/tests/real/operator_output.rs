@@ -69,6 +69,9 @@ async fn operators_see_which_nodes_are_silent_or_fenced_and_that_there_is_no_lea
     assert_eq!(failover.code, Some(3), "{failover:?}");
     assert!(failover.stderr.contains("THERE IS NO LEADER"), "{failover:?}");
     assert!(failover.stdout.contains("no node answers"), "{failover:?}");
+    let down =
+        failover.stdout.lines().find(|row| row.starts_with(&format!("site-{leader}"))).unwrap();
+    assert_eq!(down.split_whitespace().nth(2), Some("-"), "no leader has timed it: {down}");
 
     sleep_for(Duration::from_millis(ClusterSettings::quick().timings.lease_ms)).await;
     cluster.start_node(leader);
