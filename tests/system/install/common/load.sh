@@ -15,8 +15,9 @@
 LONG_CALLS=${LONG_CALLS:-10}
 # Longer than any test.
 LONG_CALL_S=86400
-# Of each of the two engines. Together with the long calls, they want 50 units.
-SHORT_CALLS=20
+# Of each of the two engines. Together with the long calls, they want 46 units. One alone must not want all of the
+# 20 free units: it takes each again as it returns it, and callers that don't wait get no turn.
+SHORT_CALLS=18
 # A checkout lasts 30 s. So a call that a fault has cut off from its renewals shows only this much later.
 # The rest shows that frozen units are released in time.
 AFTERMATH_S=36
