@@ -13,6 +13,8 @@ SLOW_PROFILE := scripts/tools/nextest --workspace --profile slow
 SLOW_TESTS := $(SLOW_PROFILE) --run-ignored all
 # One test after the other, and each shows what it measures.
 MEASURED_TESTS := $(SLOW_TESTS) --no-capture
+# For suites whose figures the manual quotes.
+ON_RELEASE_BUILD := env LEASEHOLD_PROGRAM="$(CURDIR)/target/release/leasehold"
 # Installations are tested with the release build, and an engine from the development build.
 INSTALLED_PROGRAMS := $(if $(PROGRAMS),,build test-programs)
 
@@ -40,10 +42,10 @@ clients: test-tools ## The engines in examples call while their nodes have fault
 dashboard: test-packages programs ## All pages and twelve incidents in Chromium, as root; screenshots in target/dashboard
 	$(STAGE) "dashboard" tests/system/dashboard/run --all
 
-endurance: test-programs ## Long partitions, failing sites, dying leaders and restarts, at full length
+endurance: build test-programs ## Long partitions, failing sites, dying leaders and restarts, at full length
 	$(STAGE) "endurance" $(SLOW_PROFILE) --run-ignored only --no-capture \
 		--filterset 'test(/^(autonomy|recovery|single_node|sites|three_nodes|usage)::/)'
-	$(STAGE) "distant sites" $(MEASURED_TESTS) --test real wan::
+	$(STAGE) "distant sites" $(ON_RELEASE_BUILD) $(MEASURED_TESTS) --test real wan::
 
 exchange: test-programs ## The leader dies 20 times at each moment of an exchange with the vendor
 	$(STAGE) "exchanges" $(SLOW_PROFILE) --run-ignored only --no-capture --test real at_each_moment
@@ -68,7 +70,7 @@ restored-vendor: test-programs ## Restore a License Node from last week's backup
 	$(STAGE) "a vendor is restored" $(SLOW_TESTS) --test real restored_vendor::
 
 office: test-packages build test-programs ## Measure reports, pages, lists and statements with 10,000 installations, on both databases (12 GB of disk)
-	$(STAGE) "a large vendor" env LEASEHOLD_PROGRAM="$(CURDIR)/target/release/leasehold" \
+	$(STAGE) "a large vendor" $(ON_RELEASE_BUILD) \
 		scripts/tools/with-postgres --durable $(MEASURED_TESTS) --test real vendor_office::scale::
 
 license-nodes: test-packages test-programs ## Three License Nodes behind nginx through faults, and a move that is killed at each step
@@ -88,11 +90,11 @@ sdk: packages test-programs ## Install each SDK, try it through faults and under
 	$(STAGE) "AddressSanitizer and valgrind" tests/system/conformance/run --memory
 	$(STAGE) "phone menu" examples/ivr/run
 
-service: test-programs ## How many callers each fault denies while units are free, at 70, 90 and 100 % load
-	$(STAGE) "service through faults" $(MEASURED_TESTS) --test real --filterset 'test(/^service::/)'
+service: build test-programs ## How many callers each fault denies while units are free, at 70, 90 and 100 % load
+	$(STAGE) "service through faults" $(ON_RELEASE_BUILD) $(MEASURED_TESTS) --test real --filterset 'test(/^service::/)'
 
 soak: test-packages build test-programs ## All features together on the release build: memory, files and threads stay level (MINUTES=60)
-	$(STAGE) "soak" env LEASEHOLD_PROGRAM="$(CURDIR)/target/release/leasehold" LEASEHOLD_MINUTES=$(call minutes_or,60) \
+	$(STAGE) "soak" $(ON_RELEASE_BUILD) LEASEHOLD_MINUTES=$(call minutes_or,60) \
 		$(MEASURED_TESTS) --test real formation::soak::
 
 stops: test-programs ## Stop the leader, also while another node is frozen or stopped (STOPS=50)
@@ -101,11 +103,11 @@ stops: test-programs ## Stop the leader, also while another node is frozen or st
 takeover: build test-programs ## A node with tens of thousands of calls ends, on the release build; note the results
 	$(STAGE) "takeovers" scripts/measure/takeover
 
-tenants: test-programs ## Caps, reservations and evictions through faults, with engines of earlier releases, and 1,000 small caps
-	$(STAGE) "tenants" $(MEASURED_TESTS) --test real --filterset 'test(/^tenants::/)'
+tenants: build test-programs ## Caps, reservations and evictions through faults, with engines of earlier releases, and 1,000 small caps
+	$(STAGE) "tenants" $(ON_RELEASE_BUILD) $(MEASURED_TESTS) --test real --filterset 'test(/^tenants::/)'
 
-two-sites: test-programs ## Two data centers of 1+1, 2+1 and 2+2 nodes fail over, restart and return under load, as root
-	$(STAGE) "two data centers" $(SLOW_PROFILE) --run-ignored only --test-threads 9 --success-output final \
+two-sites: build test-programs ## Two data centers of 1+1, 2+1 and 2+2 nodes fail over, restart and return under load, as root
+	$(STAGE) "two data centers" $(ON_RELEASE_BUILD) $(SLOW_PROFILE) --run-ignored only --test-threads 9 --success-output final \
 		--test real --filterset 'test(/^two_sites::/)'
 
 upgrade: test-programs ## From the newest release to this version and back, while engines of both call (UPGRADES=10)
