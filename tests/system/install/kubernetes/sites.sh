@@ -11,7 +11,7 @@ test_sites() {
     import_image image.tar
     form_sites
     nodes=$(node_ids)
-    start_load "$work/load" "$(addresses 7400)" "$work/engine"
+    start_load_with_east
     as_site_loss lose_east
 
     step "east returns"
@@ -72,6 +72,21 @@ END
     done
 }
 
+# Each engine chooses a node at random. In one start of five, none chooses east, whose loss would then prove nothing.
+start_load_with_east() {
+    local attempt
+    for attempt in {1..10}; do
+        start_load "$work/load-$attempt" "$(addresses 7400)" "$work/engine"
+        if status_shows 'any(.nodes[]; .site == "east" and .checkouts > 0)'; then return; fi
+        stop_load
+    done
+    fail "no engine uses east"
+}
+
+status_shows() { # JQ-CONDITION
+    operator status --output json | jq --exit-status "$1" >/dev/null
+}
+
 # The pods fall silent first, as in a power failure, so they hand nothing over.
 lose_east() {
     local pods
@@ -83,7 +98,7 @@ lose_east() {
 }
 
 has_released_east() {
-    operator events | sed -n '/site\.down.*east/,$p' | grep --fixed-strings units.thawed
+    operator events | grep 'site\.down.*east' && status_shows 'all(.pools[]; .frozen == 0)'
 }
 
 await_sites() {
