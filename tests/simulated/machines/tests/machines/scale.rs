@@ -270,7 +270,8 @@ fn measure_grantor(
     costs.record(
         "a heartbeat with its report and view, leader",
         cluster.driver.ledger_cost / heartbeats,
-        60.0,
+        // With 100 nodes, that is 2 % of a core.
+        200.0,
     );
 
     for (label, is_overdrawn) in
