@@ -58,6 +58,12 @@ fn a_limit_denies_new_callers_spares_running_calls_and_holds_for_the_next_term()
         install_burst_set(&mut fixture, 3, "extra-2026-01-01");
         let ticket = fixture.checkout(3, &[("cpa", 9)]);
         assert_eq!(fixture.expect_denial(ticket).units_entitled, 2 + limit);
+
+        let (set, placement) = ("extra-2026-01-01".parse().unwrap(), Placement::default());
+        apply_ok(&mut fixture.replica.ledger, &Command::Place { set, after: 0, placement });
+        fixture.deliver_catalog();
+        let ticket = fixture.checkout(4, &[("cpa", 99)]);
+        assert!(fixture.expect_denial(ticket).units_entitled > 2 + limit, "the limit stays");
     }
 }
 

@@ -25,6 +25,16 @@ impl Ledger {
             .find_map(|(_, (_, placement))| placement.limit)
     }
 
+    /// Operators can't name terms that have left the entitlement. So they remove their limit at the first one in it.
+    pub(super) fn forget_ended_terms(&mut self, set: &SetName) {
+        let mut sets = self.entitlement.iter().flat_map(|installed| &installed.entitlement.sets);
+        let is_earlier_term =
+            |name: &SetName| name < set && contract_name(name) == contract_name(set);
+        if !sets.any(|entitled| is_earlier_term(&entitled.name)) {
+            self.placements.retain(|name, _| !is_earlier_term(name));
+        }
+    }
+
     pub(super) fn apply_burst_limits(&mut self) -> Result<(), CommandRefusal> {
         let Some(entitlement) =
             self.entitlement.as_ref().map(|installed| installed.entitlement.clone())

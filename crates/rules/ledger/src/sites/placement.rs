@@ -371,6 +371,9 @@ impl Ledger {
         }
         self.rebuild_set_record(&license_set);
         if license_set.kind == SetKind::Burst {
+            if *placement == Placement::default() {
+                self.forget_ended_terms(set);
+            }
             self.apply_burst_limits()?;
         }
         self.fit_policy_to_sets();
