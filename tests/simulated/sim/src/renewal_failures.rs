@@ -152,6 +152,9 @@ impl SimWorld {
         if 2 * age_ms < ttl_ms && self.is_on_standby_for(machine, receipt) {
             return Some(SENT_HOME);
         }
+        if self.has_outdated_claim(machine, receipt, asked_at) {
+            return Some(SECOND_COPY);
+        }
         let here = self.machines[machine].node;
         let ended_at = self.lease_ended_at;
         let has_second_copy = self.has_second_copy(here, receipt);

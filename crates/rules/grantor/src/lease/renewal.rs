@@ -239,15 +239,19 @@ impl LeaseRenewer {
     fn apply_view(&mut self, now: Moment, view: &NodeView) {
         self.observe_epoch(view.newest_epoch);
         self.is_fenced = view.fenced;
-        // Only this node can free its unlimited units, and an earlier process may have failed to say so.
-        self.has_unreported_drop |=
-            view.fenced && view.autonomy.as_ref().is_some_and(|autonomy| autonomy.holds_units);
+        self.has_unreported_drop |= awaits_surrender(view);
         if self.open_refusals > 0 && !view.live && view.newest_epoch == self.newest_epoch {
             // The lease of the other process has ended, so this process can ask at once.
             self.open_refusals = 0;
             self.next_open_at = now;
         }
     }
+}
+
+/// Only a fenced node itself can free its unlimited units. An earlier process may have failed to say so, and an
+/// earlier request may have left before they were erased from the disk.
+fn awaits_surrender(view: &NodeView) -> bool {
+    view.fenced && view.autonomy.as_ref().is_some_and(|autonomy| autonomy.holds_units)
 }
 
 impl Grantor {
@@ -267,7 +271,7 @@ impl Grantor {
             return;
         };
         self.lease.observe_epoch(view.newest_epoch);
-        self.lease.has_unreported_drop = false;
+        self.lease.has_unreported_drop = awaits_surrender(&view);
         match outcome {
             OpenLeaseOutcome::Opened(epoch) if self.lease.may_accept(epoch) => {
                 self.lease.open(now.steady, epoch);
@@ -486,6 +490,7 @@ impl Grantor {
         self.has_claims |= view.has_claims;
         self.lease.apply_view(now.steady, view);
         self.autonomy.apply_view(now.steady, view);
+        self.forget_counted_activations(now.steady);
         let Some(epoch) = self.lease.epoch() else {
             return self.apply_view_without_lease(now, view);
         };

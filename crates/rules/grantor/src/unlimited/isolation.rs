@@ -204,6 +204,17 @@ impl Grantor {
         }
     }
 
+    /// No episode waits for a node that has lost its units. So another report could begin a second one.
+    pub(crate) fn forget_counted_activations(&mut self, now: Moment) {
+        let AutonomyState { isolation: Some(isolation), view, .. } = &mut self.autonomy else {
+            return;
+        };
+        if view.is_activation_counted && !view.holds_units && !self.balances.has_unlimited() {
+            isolation.activations.clear();
+            self.save_record(now);
+        }
+    }
+
     /// Whether another node of this site should get the unlimited units when this one stops.
     pub(crate) fn should_surrender(&self, now: Moment) -> bool {
         self.balances.has_unlimited()

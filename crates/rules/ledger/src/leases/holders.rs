@@ -19,7 +19,7 @@ pub(crate) struct HolderRecord {
     /// From the announcement of a planned stop until the next lease.
     pub is_stopping: bool,
     /// Its last report had an activation of its own.
-    is_activating: bool,
+    pub is_activating: bool,
     /// See [`AutonomyReport::backup_use`].
     pub backup_use: BTreeMap<PoolId, u64>,
     /// The node's peaks while it was isolated, until the episode of their set ends.

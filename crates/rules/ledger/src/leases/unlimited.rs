@@ -61,6 +61,8 @@ pub struct AutonomyView {
     pub holds_units: bool,
     /// Another node of the site is connected and not stopping, so it could take the units.
     pub has_site_peer: bool,
+    /// The node's last report had an activation of its own, so the ledger has counted that.
+    pub is_activation_counted: bool,
     /// The cluster's time of day.
     pub unix_ms: i64,
     pub contact: ContactCount,
@@ -183,6 +185,7 @@ impl Ledger {
         Some(Box::new(AutonomyView {
             holds_units: self.holds_unlimited(node),
             has_site_peer: self.has_site_peer(node),
+            is_activation_counted: self.holders.get(node).is_some_and(|it| it.is_activating),
             unix_ms: self.wall_ms(),
             contact: self.contact_count(),
             episodes: self.episode_ages(),

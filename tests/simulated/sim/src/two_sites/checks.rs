@@ -106,6 +106,7 @@ impl SimWorld {
     pub(crate) fn check_claim(&mut self, receipt: &[u8]) {
         let Ok(receipt) = self.receipt_keys.open(receipt) else { return };
         self.event_counts.count("inherited units claimed");
+        self.two_sites.claims.insert((receipt.node, receipt.checkout));
         // Later, the call may be back with a new receipt for the same allocation.
         let has_just_moved = self
             .moved_at
@@ -154,6 +155,20 @@ impl SimWorld {
         });
         sets.any(|set| set.is_resident_backup() && !set.serves_at(&self.machines[to].site))
             || self.two_sites.waited_at.get(&holder) >= Some(&asked_at)
+    }
+
+    /// Whether an old receipt has claimed inherited units at this machine for a call that has continued elsewhere.
+    /// Until the grace period ends, they may be another call's.
+    pub(crate) fn has_outdated_claim(
+        &self,
+        machine: MachineIndex,
+        receipt: &Receipt,
+        asked_at: TrueTime,
+    ) -> bool {
+        let node = self.machines[machine].node;
+        receipt.node != node
+            && self.two_sites.claims.contains(&(node, receipt.checkout))
+            && self.two_sites.waited_at.get(&machine) >= Some(&asked_at)
     }
 
     /// Whether the call has only unlimited units, and this machine's site may draw none of their features.
