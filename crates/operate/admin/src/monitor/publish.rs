@@ -203,7 +203,10 @@ pub(super) fn nodes(replica: &Replica, now: Moment) {
         }
         let lease = node.lease.as_ref();
         let is_live = lease.is_some_and(LeaseRecord::is_live_and_connected) && !node.removed;
-        gauge!("leasehold_member_lease_live", &labels).set(bool_to_gauge(is_live));
+        // Alerts count the zeros as nodes that are off, and a site with only zeros as down.
+        if !node.removed || is_down_without_members(&replica.ledger, &node.site) {
+            gauge!("leasehold_member_lease_live", &labels).set(bool_to_gauge(is_live));
+        }
         // Units that an unreachable node may still be granting, so that no other node can get them.
         let withheld = to_gauge(replica.ledger.units_withheld(id));
         gauge!("leasehold_member_units_withheld", &labels).set(withheld);
@@ -220,6 +223,12 @@ pub(super) fn nodes(replica: &Replica, now: Moment) {
                 .set(ms_to_seconds(now.since(at).max(silent_ms.unwrap_or(0))));
         }
     }
+}
+
+/// The ledger forgets a site with its last member, unless a recovery has taken that, or its units are stranded.
+fn is_down_without_members(ledger: &Ledger, site: &SiteName) -> bool {
+    ledger.sites().any(|(name, _)| name == site)
+        && ledger.nodes().all(|(_, node)| node.removed || node.site != *site)
 }
 
 fn member_labels(node: NodeId, site: &SiteName) -> [(&'static str, String); 2] {

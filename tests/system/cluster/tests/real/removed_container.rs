@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use leasehold_cluster_tests::{Cluster, ClusterSettings, run_engine_cli, wait_until};
+use leasehold_cluster_tests::{Cluster, ClusterSettings, http_get, run_engine_cli, wait_until};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -17,6 +17,12 @@ async fn a_removed_node_in_a_container_stays_up_and_says_why_it_does_nothing() {
     cluster.join(3, 1).await;
     cluster.wait_for_voters(3).await;
     cluster.remove(3, 1).await;
+    let http = cluster.layout(1).ports.http;
+    wait_until("no alert can take the removed node for one that is down", TIMEOUT, async || {
+        let (_, page) = http_get(http, "/metrics").await?;
+        (page.matches("\nleasehold_member_lease_live{").count() == 2).then_some(())
+    })
+    .await;
     for start in 1..=2 {
         wait_until("the health check says that the node was removed", TIMEOUT, async || {
             let health = run_engine_cli(&mut cluster, 3, &["health"]).await;
