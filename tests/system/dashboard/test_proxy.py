@@ -108,6 +108,20 @@ def test_a_page_polls_if_the_proxy_buffers_its_stream(one_node, sign_in):
 
 
 @full
+def test_a_page_that_polls_reloads_after_an_upgrade(one_node, sign_in):
+    person = sign_in(one_node.nodes[0], "viewer")
+    person.proxy.start(BUFFERED)
+    person.open("/")
+    # A page that has just loaded does not reload.
+    person.page.evaluate("() => { performance.now = () => Infinity; }")
+    with person.page.expect_event("load"):
+        person.page.route(
+            "**/live?*once=*",
+            lambda route: route.continue_(url=route.request.url.replace("assets=", "assets=old")),
+        )
+
+
+@full
 def test_a_slow_page_of_a_node_that_is_up_is_not_stale(one_node, sign_in):
     person = sign_in(one_node.nodes[0], "viewer")
     person.proxy.start(BUFFERED)

@@ -190,6 +190,7 @@ async function ask(field, timeoutMs) {
     const text = await response.text();
     const proof = `<!--leasehold ${sentAt}-->`;
     if (!text.startsWith(proof)) return undefined;
+    if (response.headers.has('leasehold-upgraded')) reloadIfIdle();
     // A proxy may have held the response back, so it shows only that the node was up at `sentAt`.
     if (since(sentAt) < since(heardAt)) heardAt = sentAt;
     return text.slice(proof.length);

@@ -93,10 +93,13 @@ pub(crate) async fn stream_page(
     if !query.text("ping").is_empty() {
         return Ok(poll_response(query.number("ping"), "").into_response());
     }
+    // A wall screen stays open across upgrades, and must then load the new style and scripts.
+    let is_upgraded = query.has("assets") && query.text("assets") != assets_version();
     if !query.text("once").is_empty() {
+        let header = is_upgraded.then_some([("leasehold-upgraded", "yes")]);
         let rendered = render(&server, &user, page).await;
         return Ok(rendered
-            .map(|(html, _)| poll_response(query.number("once"), &html))
+            .map(|(html, _)| (header, poll_response(query.number("once"), &html)))
             .ok_or(StatusCode::SERVICE_UNAVAILABLE)
             .into_response());
     }
@@ -127,8 +130,7 @@ pub(crate) async fn stream_page(
         Some((Event::default().data(html.replace('\r', "\n")), (state, pause)))
     });
     let mut first_events = vec![Event::default().retry(RECONNECT_DELAY)];
-    // A wall screen stays open across upgrades, and must then load the new style and scripts.
-    if query.has("assets") && query.text("assets") != assets_version() {
+    if is_upgraded {
         first_events.push(Event::default().event("upgraded").data("yes"));
     }
     let events = stream::iter(first_events).chain(updates).take_until(signed_out);

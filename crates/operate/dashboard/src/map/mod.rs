@@ -110,7 +110,7 @@ fn draw_node(overview: &ClusterOverview, node: &v1::NodeStatus) -> MapNode {
     }
 }
 
-/// All production sets as one, and then the backup sets, those in use first.
+/// All production sets as one, all burst sets as one, and then the backup sets, those in use first.
 fn draw_sets(overview: &ClusterOverview) -> Vec<MapSet> {
     if overview.status.entitlement_serial == 0 {
         return Vec::new();
@@ -119,6 +119,11 @@ fn draw_sets(overview: &ClusterOverview) -> Vec<MapSet> {
         title: "Production licenses".to_owned(),
         ..sum_pools(overview, |pool| pool.kind() == v1::SetKind::Production)
     };
+    let burst = MapSet {
+        title: "Burst licenses".to_owned(),
+        ..sum_pools(overview, |pool| pool.kind() == v1::SetKind::Burst)
+    };
+    let burst = (burst.entitled > 0 || burst.in_use > 0).then_some(burst);
     let mut backups: Vec<&v1::BackupSet> = overview.failover.sets.iter().collect();
     backups.sort_by_key(|set| (set.state() == SetState::Standby, set.next.is_none()));
     let backups = backups.into_iter().take(MAX_BACKUP_SETS).map(|set| {
@@ -131,7 +136,7 @@ fn draw_sets(overview: &ClusterOverview) -> Vec<MapSet> {
             ..units
         }
     });
-    [production].into_iter().chain(backups).collect()
+    [production].into_iter().chain(burst).chain(backups).collect()
 }
 
 fn sum_pools(overview: &ClusterOverview, is_included: impl Fn(&v1::PoolStatus) -> bool) -> MapSet {
@@ -213,6 +218,18 @@ pub(crate) mod tests {
         overview.leaderless = Some(v1::Leaderless::default());
         let map = draw(&overview);
         assert!(map.flows.is_empty() && map.sites.iter().all(|site| site.tone == Tone::Plain));
+    }
+
+    #[test]
+    fn burst_units_are_drawn_beside_the_bought_ones() {
+        let mut overview = cluster("a");
+        overview.status.entitlement_serial = 1;
+        for (kind, in_use) in [(v1::SetKind::Production, 5), (v1::SetKind::Burst, 2)] {
+            let pool =
+                v1::PoolStatus { kind: kind.into(), entitled: 5, in_use, ..Default::default() };
+            overview.status.pools.push(pool);
+        }
+        assert_eq!(draw_sets(&overview).iter().map(|set| set.in_use).collect::<Vec<_>>(), [5, 2]);
     }
 
     #[test]

@@ -262,7 +262,7 @@ async fn billed_usage_blocks(context: &PageContext) -> Result<Vec<Block>, Status
         .apply_query(&context.query);
     let blocks = [
         Block::text(
-            "Counts are exact, and times are rounded. A unit-hour is one unit in use for one hour. The vendor gets only recognitions, syntheses and results of call progress analysis.",
+            "Counts are exact, and times are rounded. A unit-hour is one unit in use for one hour. The vendor gets only recognitions, syntheses, results of call progress analysis, and the use of burst sets.",
         ),
         Block::Table(table),
         Block::command("usage totals"),
