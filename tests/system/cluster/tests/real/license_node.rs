@@ -447,6 +447,26 @@ fn a_restored_license_node_loses_no_usage_and_uses_no_serial_twice() {
     assert_eq!(entitled_units(&cluster), 20 + 1 + 6);
 }
 
+#[test]
+fn the_end_of_all_contracts_reaches_a_cluster_that_is_set_back() {
+    let vendor = VendorFixture::new();
+    let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
+    let backup = vendor.back_up();
+    vendor.license_node.order_units("lost", "all:cpa=+5").unwrap();
+    cluster.exchange(&vendor);
+    vendor.run(&["restore", &backup]);
+    vendor.license_node.order_units("unrelated", "all:cpa=+1").unwrap();
+    for _ in 0..2 {
+        cluster.exchange(&vendor);
+    }
+
+    let placed = vendor.run(&["order", "place", "1", "--reference", "goodbye", "--end", "--yes"]);
+    assert!(placed.contains("reconcile"), "{placed}");
+    vendor.run(&["cluster", "reconcile", &cluster.id().to_string()]);
+    cluster.exchange(&vendor);
+    assert_eq!(entitled_units(&cluster), 0);
+}
+
 /// Returns the units in the cluster's entitlement.
 pub(crate) fn entitled_units(cluster: &LedgerOnlyCluster) -> u64 {
     let installed = &cluster.ledger.installed_entitlement().unwrap().entitlement;
