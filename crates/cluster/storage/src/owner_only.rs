@@ -93,7 +93,8 @@ pub(crate) fn is_created_by_node(name: &str) -> bool {
         "recovery",
         "removed",
     ];
-    const PREFIXES: [&str; 5] = ["audit-copies.", "durable-", "history-", "revoked", "said-"];
+    const PREFIXES: [&str; 6] =
+        ["audit-copies.", "client-certificates.", "durable-", "history-", "revoked", "said-"];
     NAMES.contains(&name.trim_end_matches(TEMPORARY_SUFFIX))
         || PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
