@@ -537,7 +537,7 @@ groups:
           summary: "Backup set {{ $labels.set }} is active"
           description: >-
             A site that it covers is down, or an operator activated it. `leasehold failover status` says
-            which, and when that is over. There is no second backup behind it.
+            which, and when that is over.
       - alert: LeaseholdOverrun
         expr: >-
           (leasehold_overrun_milliseconds_total
@@ -634,7 +634,7 @@ groups:
           runbook: docs/troubleshooting.md#leaseholdvendornotheard
           summary: "The vendor has not answered {{ $labels.job }} for {{ $value | humanizeDuration }}"
           description: >-
-            `leasehold cloud history` says at which step it fails, and on which node. The cluster keeps granting licenses for 60 days.
+            `leasehold cloud history` says at which step it fails, and on which node. The cluster keeps granting licenses for at least 60 days.
       - alert: LeaseholdContactEnds
         expr: (min by (job) (leasehold_contact_left_seconds) < 10 * 86400) and on (job) (max by (job) (leasehold_contact_age_seconds) > 0)
         for: 5m

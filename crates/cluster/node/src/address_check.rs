@@ -81,7 +81,7 @@ impl AddressChecker {
                 if attempt >= FAILURES_BEFORE_REPORT || unreachable.is_empty() {
                     for address in unreachable.iter().filter(|address| !reported.contains(*address))
                     {
-                        tracing::warn!("{address}. {}", address_advice(address.as_str()));
+                        tracing::warn!("{address}. {ADDRESS_ADVICE}");
                     }
                     self.observations.set_wrong_addresses(unreachable.clone());
                     reported.clone_from(&unreachable);
@@ -152,17 +152,7 @@ impl AdvertisedAddress {
     }
 }
 
-/// Advice on how to correct an address. `problem` is the description from a failed check, which
-/// begins with the configuration key.
-pub fn address_advice(problem: &str) -> &'static str {
-    if problem.starts_with("peer_address") {
-        // The cluster stored this address when the node joined, so a restart alone does not change
-        // it.
-        "Correct it in the node's configuration, restart the node, and run `leasehold node set-address`"
-    } else {
-        "Correct it in the node's configuration, and restart the node"
-    }
-}
+pub const ADDRESS_ADVICE: &str = "Correct it in the node's configuration, and restart the node";
 
 const UNKNOWN_NAME: &str = "this machine can't look the name up";
 

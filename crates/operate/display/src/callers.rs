@@ -189,7 +189,7 @@ pub fn describe_harmed_calls(group: &v1::HarmedCalls) -> String {
     let cause = match harmed_calls_reason(group) {
         // The SDK's text for this reason ends with a hint for the engine's developer.
         Some(Reason::NotEntitled) => {
-            "the entitlement does not grant this at the node's site (NOT_ENTITLED)".to_owned()
+            "no set in force at the node's site has these units (NOT_ENTITLED)".to_owned()
         }
         Some(reason) => format!("{} ({})", describe_reason(reason), reason_name(reason)),
         None if !group.rejection.is_empty() => group.rejection.clone(),

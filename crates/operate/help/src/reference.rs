@@ -101,8 +101,8 @@ pub fn append_arguments(page: &mut String, command: &Command, is_listed: fn(&Arg
         {
             let _ = write!(meaning, ". Default: `{}`", default.to_string_lossy());
         }
-        let _ =
-            writeln!(page, "| `{}` | {} |", (name + &values).trim(), meaning.replace('|', "\\|"));
+        let [usage, meaning] = [name + &values, meaning].map(|cell| cell.replace('|', "\\|"));
+        let _ = writeln!(page, "| `{}` | {meaning} |", usage.trim());
     }
 }
 

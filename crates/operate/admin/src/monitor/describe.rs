@@ -300,7 +300,7 @@ fn autonomy() {
 fn contact_and_sites() {
     describe_gauge!(
         "leasehold_contact_age_seconds",
-        "Time without an answer of the vendor. Times without a leader do not count."
+        "Time without an answer of the vendor. Times without a leader count only under an unlimited autonomy."
     );
     describe_gauge!(
         "leasehold_contact_left_seconds",
@@ -315,7 +315,10 @@ fn contact_and_sites() {
         "leasehold_cloud_attempts_total",
         "Reports that this node has sent to a License Node, by result."
     );
-    describe_gauge!("leasehold_site_up", "1 if a node of the site may grant licenses.");
+    describe_gauge!(
+        "leasehold_site_up",
+        "1 if a node of the site has a lease and is not isolated."
+    );
     // "Well" means fully healthy.
     describe_gauge!(
         "leasehold_site_well",

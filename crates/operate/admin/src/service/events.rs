@@ -478,7 +478,7 @@ fn member_changed(node: NodeId, change: &MemberChange) -> KindAndText {
             format!("node {node} has met node {other}, which ran this cluster separately"),
         ),
         MemberChange::AddressChanged { at } => {
-            ("node.address", format!("an operator changed the address of node {node} to {at}"))
+            ("node.address", format!("the address of node {node} has changed to {at}"))
         }
     }
 }

@@ -20,7 +20,7 @@ use leasehold_ledger::id::{Address, NodeId, SetName, SiteName};
 use leasehold_ledger::shortfall::{Shortfall, shortfalls};
 use leasehold_ledger::{ExpiryKind, Ledger, OverrideTarget, SetState};
 use leasehold_messages::GrantorReport;
-use leasehold_node::address_check::address_advice;
+use leasehold_node::address_check::ADDRESS_ADVICE;
 use leasehold_node::certificates::Certificates;
 use leasehold_node::dependencies::{self, DependencyFailures};
 use leasehold_node::peers::NodeReports;
@@ -186,7 +186,7 @@ pub(crate) fn wrong_addresses(reports: &BTreeMap<NodeId, &GrantorReport>) -> Vec
     let wrong = reports.iter().flat_map(|(node, report)| {
         let wrong = report.wrong_addresses.iter();
         wrong.map(move |address| {
-            let text = format!("node {node}: {address}. {}", address_advice(address.as_str()));
+            let text = format!("node {node}: {address}. {ADDRESS_ADVICE}");
             Warning::new(WarningKind::Address, text).about(*node)
         })
     });

@@ -152,7 +152,7 @@ fn withheld_warnings(scenario: LossScenario<'_>, timings: &Timings) -> Vec<Strin
             let wait_ms =
                 timings.extend_for_drift(autonomy_ms).saturating_add(timings.unfreeze_after_ms());
             format!(
-                "for {}, unless it returns, or you run `leasehold node fence --powered-off`",
+                "for {}, unless it returns without a reboot, or you run `leasehold node fence --powered-off`",
                 format_wait(wait_ms)
             )
         };

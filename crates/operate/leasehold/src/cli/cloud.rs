@@ -71,7 +71,7 @@ pub(super) struct EnrollOptions {
 
 #[derive(Debug, Args)]
 pub(super) struct EndpointsOptions {
-    /// The new URLs. The leader tries them in this order.
+    /// The new URLs. The leader tries them in this order, starting with the one that last answered.
     #[arg(value_name = "URL", required_unless_present = "by_file")]
     urls: Vec<String>,
     /// Removes all URLs. From then on, you carry reports and replies as files.
@@ -307,7 +307,7 @@ earlier               unreported usage from before the cluster was restored or c
 test                  only in a test cluster, whose days are shorter
 retired               only after the vendor has replaced this cluster by another one
 replaces              only after a proxy has refused longer reports: how many this one replaces
-entitlement           only after the vendor has lost data: the entitlement, as the vendor signed it
+entitlement           only if the vendor misses data: the entitlement, as the vendor signed it
 entitlement_part      a piece of that entitlement, if one report has no room for all of it
 proof_key             only until the cluster has its certificate: the public key to certify
 code                  only in the first report: the activation code

@@ -111,7 +111,8 @@ struct TimingsOptions {
     /// Additional time in all waits, for rounding and scheduling.
     #[arg(long, value_name = "MS")]
     margin_ms: Option<u64>,
-    /// The longest random part of an election timeout.
+    /// The longest random part of an election timeout that the cluster allows for. Each node takes
+    /// its own timeout from its configuration.
     #[arg(long, value_name = "MS")]
     election_max_ms: Option<u64>,
 }

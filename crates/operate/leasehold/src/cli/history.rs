@@ -36,7 +36,7 @@ pub(super) struct HistoryOptions {
     /// offset is in the node's time zone.
     #[arg(long, value_name = "TIME", conflicts_with = "period")]
     from: Option<TimeArgument>,
-    /// Ends before this time (exclusive), so `--until 2026-11-15` leaves that day out. The default is now.
+    /// With --from: ends before this time (exclusive), so `--until 2026-11-15` leaves that day out. The default is now.
     #[arg(long, value_name = "TIME", requires = "from")]
     until: Option<TimeArgument>,
     /// What each row is for. Minutes are kept for 48 hours.

@@ -122,7 +122,7 @@ Exit codes:
   1    refused, denied or failed; standard error says why
   2    the command line is wrong
   3    the node could not be reached, or knows no leader: try again, or another node
-  4    serve: the node was removed from its cluster; don't start it again
+  4    serve: the node was removed from its cluster; its log says what to do
   75   run: the license was denied; once the command runs, the exit code is its own
   130  ended by Ctrl-C";
 

@@ -31,7 +31,7 @@ pub(super) enum NodeCommand {
     /// Removes a node for good. Its id is never used again. If no other node has the history of use
     /// yet, this waits up to 30 s for the copy.
     Remove(NodeActionOptions),
-    /// Ends a node's lease now. The node grants nothing until `node unfence`.
+    /// Ends a node's lease now. Once the node has learned of that, it grants nothing until `node unfence`.
     Fence(FenceOptions),
     /// Lets a fenced node grant licenses again.
     Unfence(NodeActionOptions),

@@ -32,7 +32,8 @@ pub(super) enum CertsCommand {
     /// that were used last.
     List(list::ListOptions),
     /// Makes all nodes reject a certificate for good, and ends its connections, dashboard sessions and
-    /// invitations within 5 seconds. A new certificate under the same name works.
+    /// invitations within 5 seconds. A node that is cut off follows when it returns. A new certificate
+    /// under the same name works.
     Revoke(revoke::RevokeOptions),
     /// Replaces the secret of a running cluster, or the authority of its clients, in three steps.
     Rotate(secret::RotateOptions),
