@@ -178,8 +178,12 @@ impl HistoryRecorder {
         });
         let requests = requests.collect();
         if !std::mem::take(&mut self.state.cursors).is_empty() {
-            // A node was removed before its last entries were recorded.
+            // A node was removed before its last entries were recorded. Its calls may still run, and
+            // the roster no longer has its site.
             self.state.health.mark_retries_uncertain();
+            for member in roster.members.values() {
+                self.state.mark_unseen_calls(&member.site, now_ms + roster.checkout_hold_ms);
+            }
         }
         requests
     }
@@ -391,6 +395,31 @@ mod tests {
         assert!(is_exact_after(6_002_500, &[1, 2]));
         assert!(is_exact_after(6_004_500, &[1, 2]));
         assert!(!is_exact_after(6_006_500, &[1, 3]));
+    }
+
+    #[test]
+    fn the_use_is_unknown_while_the_calls_of_a_removed_leader_may_run() {
+        let mut logs: BTreeMap<NodeId, ActivityLog> = BTreeMap::new();
+        let mut has_unseen_calls = |recorder: &mut HistoryRecorder, now_ms, nodes: &[u64]| {
+            let member = RosterMember { site: "east".parse().unwrap(), live_epoch: Some(Epoch(1)) };
+            let members = nodes.iter().map(|node| (NodeId(*node), member.clone())).collect();
+            let roster =
+                ClusterRoster { members, checkout_hold_ms: 30_000, ..ClusterRoster::default() };
+            for (node, request) in recorder.requests(now(now_ms), &roster) {
+                let log = logs.entry(node).or_default();
+                let leased = NodeStanding { is_serving: true, is_leased: true };
+                log.confirm_standing(Moment(6_000_000), leased, Moment(u64::MAX));
+                let page = log.read(Moment(now_ms), ProcessId([1; 16]), &request);
+                recorder.add_page(node, page, now_ms..now_ms);
+            }
+            recorder.advance(now(now_ms), &roster, &BTreeMap::new(), &BTreeSet::new());
+            !recorder.state.unseen_calls_until_s.is_empty()
+        };
+        let mut removed = HistoryRecorder::resume(MinuteRecord::default(), now(6_000_000));
+        assert!(!has_unseen_calls(&mut removed, 6_002_000, &[1, 2]));
+        let mut successor = HistoryRecorder::resume(removed.current(), now(6_003_000));
+        assert!(has_unseen_calls(&mut successor, 6_004_000, &[2]));
+        assert!(!has_unseen_calls(&mut successor, 6_036_000, &[2]));
     }
 
     #[test]
