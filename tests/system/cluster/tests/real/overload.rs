@@ -31,10 +31,11 @@ pub(crate) async fn overload(cluster: &mut Cluster, id: u64) {
     // A client may have half of what other clients leave.
     (0..ITEMS_IN_FLIGHT_MAX / 2 / ITEMS_PER_REQUEST_MAX)
         .for_each(|_| send_more(ITEMS_PER_REQUEST_MAX));
-    // Fill the rest of the quota with ever smaller requests, until a probe is rejected.
+    // Fill the rest of the quota with ever smaller requests, until a probe is rejected. Small ones may overtake
+    // the large ones, and leave any rest, so the sizes repeat.
     let mut items = ITEMS_PER_REQUEST_MAX;
     wait_until("the node refuses more requests of this client", QUEUE_WAIT, async || {
-        items = (items / 2).max(1);
+        items = if items > 1 { items / 2 } else { ITEMS_PER_REQUEST_MAX / 2 };
         send_more(items);
         let renewals = vec![v1::RenewItem::default()];
         let request = v1::RenewRequest { items: renewals, ..v1::RenewRequest::default() };

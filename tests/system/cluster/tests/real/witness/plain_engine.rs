@@ -7,10 +7,13 @@ use std::time::Duration;
 
 use leasehold_client::{ClientConfig, Observer, Use, new_request_id};
 use leasehold_clock::Clock;
+use leasehold_cluster_tests::wait_until;
 use leasehold_local_cluster::use_log::UseObserver;
 use leasehold_wire::v1::licensing_client::LicensingClient;
 use leasehold_wire::v1::{self, checkin_answer, checkout_answer, renew_answer};
 use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
+
+use super::scene::TIMEOUT;
 
 pub(super) const VERSION: &str = "plain";
 /// The deadline that the API recommends.
@@ -123,11 +126,15 @@ impl PlainEngine {
     pub(super) async fn renew_lapsed(&self) {
         let lapsed = std::mem::take(&mut *self.lapsed.lock().unwrap());
         for mut license in lapsed {
-            self.renew(&mut license).await;
+            // The first request on each connection may only find that it is broken.
+            let is_answered = async || self.renew(&mut license).await.then_some(());
+            wait_until("a node answers the renewal", TIMEOUT, is_answered).await;
         }
     }
 
-    async fn renew(&self, license: &mut PlainLicense) {
+    /// Returns whether any node has answered.
+    async fn renew(&self, license: &mut PlainLicense) -> bool {
+        let mut is_answered = false;
         for mut node in self.nodes_in_order() {
             let sent_ms = Clock::Steady.now();
             let request = v1::RenewRequest {
@@ -142,18 +149,21 @@ impl PlainEngine {
             };
             let response = in_time(node.renew(request)).await;
             let answer = response.and_then(|mut response| response.answers.pop()?.answer);
+            is_answered |= answer.is_some();
             let Some(renew_answer::Answer::Renewed(renewed)) = answer else { continue };
             if !renewed.receipt.is_empty() {
                 license.receipt = renewed.receipt.to_vec();
             }
             license.sent_ms = sent_ms;
             license.valid_until_ms = deadline_ms(sent_ms, renewed.valid_for_ms);
-            return self.observer.on_use(&Use::Extended {
+            self.observer.on_use(&Use::Extended {
                 guard: license.guard,
                 at_ms: Clock::Steady.now(),
                 valid_until_ms: license.valid_until_ms,
             });
+            break;
         }
+        is_answered
     }
 
     fn nodes_in_order(&self) -> Vec<LicensingClient<Channel>> {
