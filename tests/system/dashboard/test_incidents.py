@@ -245,8 +245,10 @@ def test_an_engine_holds_units_that_no_call_uses(one_node, sign_in):
     person.sees_no("ivr-2", within="#who-holds-it")
     person.go_to("Overview")
     person.sees_no("No unit of asr.tier2 is free")
-    # The nodes can't tell a leaked checkout from the call of an engine that has crashed.
-    person.sees("1 running call lost its license for asr.tier2 (client ivr-2)")
+    person.open("/denials")
+    person.sees(re.compile("Evicted or abandoned.*ivr-2", re.DOTALL))
+    person.go_to("Overview")
+    person.sees_no("lost its license")
 
 
 @full
