@@ -40,6 +40,7 @@ clients: test-tools ## The engines in examples call while their nodes have fault
 		scripts/tools/test-tools $(MEASURED_TESTS) --test real examples::engines_in_three_languages
 
 dashboard: test-packages programs ## All pages and twelve incidents in Chromium, as root; screenshots in target/dashboard
+	$(STAGE) "an earlier release, which the tests can't build without a network" scripts/release/released-programs 2-65360e49
 	$(STAGE) "dashboard" tests/system/dashboard/run --all
 
 endurance: build test-programs ## Long partitions, failing sites, dying leaders and restarts, at full length
