@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_consensus::{Leadership, Peer};
+use leasehold_ledger::Replica;
 use leasehold_ledger::command::{Command, MemberChange};
 use leasehold_ledger::id::NodeId;
 
@@ -141,6 +142,10 @@ impl Membership {
     /// An *exchange* is one numbered attempt to report. `last_seen_exchange` is the newest one that
     /// this function has acted on, so each failed exchange causes at most one attempt to hand over.
     async fn step_down_if_vendor_unreachable(&self, last_seen_exchange: &mut u64) {
+        // A new leader listens before it ends a lease, and the calls of a failed node wait for that end.
+        if self.consensus.read(has_silent_lease_holder) {
+            return;
+        }
         let (has_exhausted_attempts, newest) = self.consensus.read(|replica| {
             let newest = replica
                 .ledger
@@ -277,5 +282,38 @@ impl Membership {
                 Err(error) => tracing::debug!(%node, %error, "not promoted"),
             }
         }
+    }
+}
+
+/// Whether the heartbeats of some node have stopped, and its lease has not ended yet.
+fn has_silent_lease_holder(replica: &Replica) -> bool {
+    let heard_at = || {
+        let leases = replica.ledger.connected_leases();
+        leases
+            .filter_map(|(node, lease)| replica.applied_times.last_heartbeat(node, lease.epoch))
+            .map(|(_, at)| at)
+    };
+    let listen_ms = replica.ledger.wait_timings().unwrap_or_default().listen_ms();
+    heard_at().max().is_some_and(|newest| heard_at().any(|at| newest.since(at) > listen_ms))
+}
+
+#[cfg(test)]
+mod tests {
+    use leasehold_ledger::testing::fixture::{freeze, heartbeat, newest_epoch, two_node_ledger};
+    use leasehold_ledger::time::Moment;
+
+    use super::*;
+
+    #[test]
+    fn a_failed_node_delays_the_search_for_the_vendor_only_until_its_lease_ends() {
+        let mut replica = Replica::default();
+        replica.install(two_node_ledger(), Moment(0));
+        let epoch = newest_epoch(&replica.ledger, 1);
+        replica.apply(Moment(1_000), &[heartbeat(1, epoch, 1)]);
+        assert!(!has_silent_lease_holder(&replica));
+        replica.apply(Moment(4_000), &[heartbeat(1, epoch, 2)]);
+        assert!(has_silent_lease_holder(&replica));
+        freeze(&mut replica.ledger, 2);
+        assert!(!has_silent_lease_holder(&replica));
     }
 }
