@@ -33,10 +33,8 @@ pub(crate) async fn overload(cluster: &mut Cluster, id: u64) {
         .for_each(|_| send_more(ITEMS_PER_REQUEST_MAX));
     // Fill the rest of the quota with ever smaller requests, until a probe is rejected. Small ones may overtake
     // the large ones, and leave any rest, so the sizes repeat.
-    let mut items = ITEMS_PER_REQUEST_MAX;
     wait_until("the node refuses more requests of this client", QUEUE_WAIT, async || {
-        items = if items > 1 { items / 2 } else { ITEMS_PER_REQUEST_MAX / 2 };
-        send_more(items);
+        (0..ITEMS_PER_REQUEST_MAX.ilog2()).rev().for_each(|exponent| send_more(1 << exponent));
         let renewals = vec![v1::RenewItem::default()];
         let request = v1::RenewRequest { items: renewals, ..v1::RenewRequest::default() };
         let answer = client.clone().renew(request).await;
