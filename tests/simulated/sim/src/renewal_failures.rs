@@ -147,16 +147,14 @@ impl SimWorld {
         // the last quarter of a lifetime.
         let has_time = 4 * age_ms <= 3 * ttl_ms;
         let must_wait = has_time && self.needs_to_borrow(machine, receipt);
-        let had_lease = self.connected_at.get(&receipt.epoch) >= Some(&asked_at)
-            || self.raft.ledger.connected_leases().any(|(_, lease)| lease.epoch == receipt.epoch);
+        let had_lease = self.had_lease_at(receipt, asked_at);
         if 2 * age_ms < ttl_ms && self.is_on_standby_for(machine, receipt) {
             return Some(SENT_HOME);
         }
         if self.has_outdated_claim(machine, receipt, asked_at) {
             return Some(SECOND_COPY);
         }
-        let here = self.machines[machine].node;
-        let ended_at = self.lease_ended_at;
+        let (here, ended_at) = (self.machines[machine].node, self.lease_ended_at);
         let has_second_copy = self.has_second_copy(here, receipt);
         match self.dry_run_reclaim(here, receipt)? {
             ActionOutcome::Done if ended_at + PROPAGATION_DELAY > from => Some(JUST_ENDED),
@@ -200,6 +198,11 @@ impl SimWorld {
             | ActionOutcome::Merged { .. }
             | ActionOutcome::Refused(_) => None,
         }
+    }
+
+    fn had_lease_at(&self, receipt: &Receipt, at: TrueTime) -> bool {
+        self.connected_at.get(&receipt.epoch) >= Some(&at)
+            || self.raft.ledger.connected_leases().any(|(_, lease)| lease.epoch == receipt.epoch)
     }
 
     fn why_withheld(&self, allocations: &[AllocationId]) -> &'static str {
