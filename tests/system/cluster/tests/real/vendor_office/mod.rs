@@ -109,6 +109,15 @@ fn support_sees_that_a_lab_has_replaced_production() {
 }
 
 #[test]
+fn an_end_after_the_retirement_names_the_cluster_that_gets_it() {
+    let vendor = VendorFixture::new();
+    let cluster = LedgerOnlyCluster::enrolled(1, &vendor).id().to_string();
+    vendor.run(&["cluster", "retire", &cluster]);
+    let placed = vendor.run(&["order", "place", "1", "--reference", "goodbye", "--end", "--yes"]);
+    assert!(placed.contains(&cluster), "{placed}");
+}
+
+#[test]
 fn the_end_of_an_installation_reaches_its_retired_cluster() {
     let vendor = VendorFixture::new();
     let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
