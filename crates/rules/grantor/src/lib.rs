@@ -320,11 +320,7 @@ impl Grantor {
         self.review_local_caps(now.steady);
         self.peaks.rotate_windows(now.steady);
         self.observe_standing(now);
-        self.expire_checkouts(now);
-        // Checkouts that have switched to other units kept their old ones until the old receipts
-        // expired.
-        self.release_superseded_lines(now);
-        self.release_replaced_lines(now);
+        self.release_expired_units(now);
         // Units that the steps above released go to waiting requests.
         self.serve_queue(now);
         self.time_out_waiters(now);

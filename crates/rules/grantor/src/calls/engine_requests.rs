@@ -104,6 +104,7 @@ impl Grantor {
         // `Denied` was handled above, so any right but `Leased` means that the node is isolated
         // from the leader.
         let is_isolated = right != GrantingRight::Leased;
+        self.catch_up_if_isolated(now, right);
         if is_isolated && self.permit_queue.len() > 0 {
             // After a pause of the process, requests that wait in vain would keep their permits from this one.
             self.serve_queue(now);

@@ -221,8 +221,17 @@ impl Grantor {
         }
     }
 
+    /// Releases the units that no valid receipt names any longer.
+    pub(crate) fn release_expired_units(&mut self, now: Now) {
+        self.expire_checkouts(now);
+        // Checkouts that have switched to other units kept their old ones until the old receipts
+        // expired.
+        self.release_superseded_lines(now);
+        self.release_replaced_lines(now);
+    }
+
     /// Ends checkouts whose lifetime is over, and removes those that ended long ago.
-    pub(crate) fn expire_checkouts(&mut self, now: Now) {
+    fn expire_checkouts(&mut self, now: Now) {
         for id in self.checkouts.take_due(now.steady) {
             let Some(checkout) = self.checkouts.get(id) else { continue };
             // If the checkout has ended, `renewed_at` is when it ended. Its record then stays for
@@ -266,6 +275,7 @@ impl Grantor {
             return;
         }
         let right = self.granting_right(now);
+        self.catch_up_if_isolated(now, right);
         if !matches!(right, GrantingRight::Denied(_)) {
             self.serve_in_order(now, right);
         }
@@ -278,6 +288,15 @@ impl Grantor {
         self.permit_queue.schedule_serving_all(now.steady);
         self.serve_permit_queues(now, right);
         self.deny_permit_waiters(now, DenialKind::CutOff);
+    }
+
+    /// Frees the units whose time is over. After a pause of the process, messages may come before the overdue tick,
+    /// and an isolated node lets no caller wait for that.
+    pub(crate) fn catch_up_if_isolated(&mut self, now: Now, right: GrantingRight) {
+        if matches!(right, GrantingRight::Isolated { .. }) {
+            self.end_grace_period_if_due(now);
+            self.release_expired_units(now);
+        }
     }
 
     /// Whether the lease has expired, so that a request would wait in vain.

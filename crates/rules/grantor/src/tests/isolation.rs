@@ -76,6 +76,15 @@ fn an_isolated_grantor_grants_only_units_with_an_autonomy_until_that_ends() {
 }
 
 #[test]
+fn after_a_pause_an_isolated_grantor_grants_expired_units_before_its_next_tick() {
+    let mut fixture = home_fixture();
+    fixture.expect_granted(1, &[("cpa", 10)]);
+    fixture.is_connected = false;
+    fixture.advance_without_tick(40_000);
+    fixture.expect_granted(2, &[("cpa", 1)]);
+}
+
+#[test]
 fn the_start_check_of_an_isolated_grantor_lists_only_features_with_an_autonomy() {
     let mut fixture = home_fixture();
     fixture.is_connected = false;
