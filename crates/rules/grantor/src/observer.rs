@@ -208,7 +208,8 @@ impl Grantor {
             ended_ago_ms: if moved.has_call_ended {
                 renewed_ago_ms.saturating_sub(moved.uncounted_ms)
             } else {
-                0
+                // An engine checks in only after its renewal is answered, so the call may have ended since.
+                now.since(moved.started_at)
             },
         };
         self.activity.push(now, Activity::RanElsewhere(Box::new(call)));

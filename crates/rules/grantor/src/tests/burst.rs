@@ -6,10 +6,13 @@ use leasehold_ledger::testing::fixture::*;
 use leasehold_ledger::usage::BurstSecond;
 use leasehold_ledger::{Level, Placement};
 use leasehold_messages::DenialKind;
+use leasehold_messages::activity::{Activity, ActivityRequest};
 use leasehold_types::entitlement::{LicenseSet, SetKind};
 
 use super::harness::*;
+use super::operators::read_activity;
 use crate::message::GrantorResponse;
+use crate::receipt::ReceiptLine;
 
 const BOUGHT: PoolId = PoolId(0);
 const BURST: PoolId = PoolId(1);
@@ -79,6 +82,26 @@ fn a_second_that_two_leaders_propose_is_billed_once_and_only_for_burst_sets() {
     let billed =
         ledger.burst_days().into_values().map(|counts| (counts.burst_seconds, counts.burst_peak));
     assert_eq!(Vec::from_iter(billed), [(10, 4)]);
+}
+
+#[test]
+fn a_moving_call_is_not_billed_while_its_renewal_waits() {
+    let mut fixture = with_burst_set();
+    let allocation = fixture.draw_at(2, BOUGHT, 1);
+    let line = ReceiptLine { pool: BOUGHT, allocation, units: 1.into() };
+    let receipt = make_receipt(2, newest_epoch(&fixture.replica.ledger, 2), 1, &[line]);
+    fixture.freeze(2);
+    fixture.is_connected = false;
+    fixture.renew(&receipt, 10_000);
+    let reclaim = fixture.unanswered_operation();
+    fixture.advance(400);
+    fixture.deliver_operation(&reclaim);
+    let ran_ago_ms =
+        read_activity(&mut fixture, ActivityRequest::default()).into_iter().find_map(|activity| {
+            let Activity::RanElsewhere(call) = activity else { return None };
+            Some((call.began_ago_ms, call.ended_ago_ms))
+        });
+    assert_eq!(ran_ago_ms, Some((10_400, 400)));
 }
 
 /// Two bought units, and nine in the burst set.

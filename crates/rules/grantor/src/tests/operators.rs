@@ -23,7 +23,10 @@ fn item_for_client(client: u64, request: u64) -> CheckoutItem {
     CheckoutItem { client: ClientId(client), ..checkout_item(request, &[("cpa", 1)]) }
 }
 
-fn read_activity(fixture: &mut GrantorFixture, request: ActivityRequest) -> Vec<Activity> {
+pub(super) fn read_activity(
+    fixture: &mut GrantorFixture,
+    request: ActivityRequest,
+) -> Vec<Activity> {
     let page = fixture.grantor.read_activity(fixture.now(), ProcessId::default(), request);
     page.entries.into_iter().map(|(_, activity)| activity).collect()
 }

@@ -19,6 +19,8 @@ const FEATURE: &str = SOLD_UNITS.0;
 const BOUGHT: u64 = SOLD_UNITS.1;
 const RUSH: u64 = BOUGHT + 45;
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// Enough for a busy node. The check-in of a dead node's call takes seconds, and the line goes on meanwhile.
+const CHECKIN_WAIT: Duration = Duration::from_millis(300);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_statement_has_the_time_above_the_bought_units_and_no_caller_is_denied() {
@@ -68,10 +70,9 @@ async fn the_statement_has_the_time_above_the_bought_units_and_no_caller_is_deni
     assert!((billed / recorded - 1.0).abs() <= 0.05, "{rows:?}");
     let peaks =
         rows.iter().filter_map(|row| row["burst_peaks"].as_object()).flat_map(|days| days.values());
-    assert!(
-        peaks.filter_map(Value::as_u64).max().unwrap().abs_diff(RUSH - BOUGHT) <= 2,
-        "{rows:?}"
-    );
+    let peak = peaks.filter_map(Value::as_u64).max().unwrap();
+    println!("the billed peak is {peak}, and {} lines are above the bought units", RUSH - BOUGHT);
+    assert!(peak.abs_diff(RUSH - BOUGHT) <= 2, "{rows:?}");
     assert!(rows.iter().all(|row| row["set"].is_string()), "{rows:?}");
     assert!(
         sum("production", "burst_seconds") == 0.0 && sum("burst", "recognitions") > 0.0,
@@ -102,6 +103,8 @@ async fn keep_lines_busy(engines: &[Client], lines: u64, calls_each: u64) -> Vec
                 .await;
             guard.usage(FEATURE, Usage { recognitions: 1, ..Usage::default() });
             calls.push(began..Instant::now());
+            // A call counts until its check-in arrives, so the line's next call must not overtake that.
+            let _ = tokio::time::timeout(CHECKIN_WAIT, guard.checkin()).await;
         }
         calls
     });
