@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 
 use leasehold_cluster_tests::{
     CallPattern, ChildGuard, Cluster, ClusterSettings, EngineGroup, assert_no_loss_or_over_issue,
-    cpu_time, http_get, memory_mib, parse_metric, sleep_for, wait_for_running_calls,
+    cpu_time, http_get, leasehold_program, memory_mib, parse_metric, sleep_for,
+    wait_for_running_calls,
 };
 use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
 use leasehold_transport::{Identity, Role};
@@ -43,6 +44,8 @@ const BASELINE_DURATION: Duration = Duration::from_secs(2);
 const RECOVERY_TIME: Duration = Duration::from_secs(2);
 /// A wait that no caller notices. This is the limit if the test has the machine for itself.
 const UNNOTICEABLE_WAIT: Duration = Duration::from_millis(100);
+/// How many times slower than the release build a development build may be.
+const DEVELOPMENT_SLOWDOWN: u32 = 3;
 
 pub(crate) struct AttackFixture {
     cluster: Cluster,
@@ -130,7 +133,7 @@ impl AttackFixture {
     ) {
         let (baseline_p99, processor_share) = self.measure_baseline().await;
         // An attack keeps the node busy, so waits grow as other programs take processor time.
-        let unnoticeable_wait = UNNOTICEABLE_WAIT.div_f64(processor_share);
+        let unnoticeable_wait = UNNOTICEABLE_WAIT.div_f64(processor_share) * slowdown_of_build();
         let pid = self.cluster.process(1).id();
         let memory_before = memory_mib(pid);
         let duration = attack_duration();
@@ -263,4 +266,8 @@ impl AttackFixture {
 fn attack_duration() -> Duration {
     let configured = std::env::var("LEASEHOLD_ATTACK_SECONDS");
     Duration::from_secs(configured.map_or(ATTACK_S, |seconds| seconds.parse().expect("seconds")))
+}
+
+fn slowdown_of_build() -> u32 {
+    if leasehold_program().ends_with("debug/leasehold") { DEVELOPMENT_SLOWDOWN } else { 1 }
 }
