@@ -67,7 +67,9 @@ async fn the_statement_has_the_time_above_the_bought_units_and_no_caller_is_deni
     };
     let (billed, recorded) = (sum("burst", "burst_seconds"), unit_seconds_above_bought(&calls));
     println!("billed {billed} unit-seconds, and the engines have recorded {recorded:.0}");
-    assert!((billed / recorded - 1.0).abs() <= 0.05, "{rows:?}");
+    // The rush begins at any moment between two samples, which gains or loses up to half of one.
+    let sampling_error = (RUSH - BOUGHT) as f64 / 2.0;
+    assert!((billed - recorded).abs() <= 0.05 * recorded + sampling_error, "{rows:?}");
     let peaks =
         rows.iter().filter_map(|row| row["burst_peaks"].as_object()).flat_map(|days| days.values());
     let peak = peaks.filter_map(Value::as_u64).max().unwrap();
