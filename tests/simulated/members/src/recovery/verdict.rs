@@ -18,8 +18,9 @@ use crate::world::{MembersWorld, STEP_TIMEOUT};
 const MAX_ROUNDS: u32 = 40;
 /// How long to watch engines after the last wait, in which a unit would be granted twice.
 const WATCH_TIME: Duration = Duration::from_secs(4);
-/// A lost node asks every 5 s whether it was removed, and waits for up to 2 s.
-const RETURN_TIME: Duration = Duration::from_secs(10);
+/// A lost node asks every 5 s whether it was removed, and waits for up to 2 s. If it follows a lost leader, it asks
+/// only after that one has ended, which takes a second round.
+const RETURN_TIME: Duration = Duration::from_secs(16);
 
 /// What the cluster had reached before the disaster, by all of its nodes.
 #[derive(Default)]
