@@ -371,7 +371,7 @@ mutations! {
     UnclaimedUnitsReturned = ("a crashed node returns unclaimed units", 2_000_000_001)
         => ["engines may use"],
     /// Unlimited autonomy: the record lacks the checkouts that have left with their units.
-    HandedOverCallRenewed = ("a crashed node renews a call that it has handed over", 2_000_000_014)
+    HandedOverCallRenewed = ("a crashed node renews a call that it has handed over", 2_000_000_018)
         => ["was handed over has claimed"],
     /// Unlimited autonomy: the list of a planned stop stays on the disk.
     StopListUsedTwice = ("the list of a planned stop is used twice", 2_000_000_010)
@@ -380,7 +380,7 @@ mutations! {
     ActivationNotReported = ("an activation is never reported", 2_000_000_003)
         => ["never counts"],
     /// Unlimited autonomy: an adopted activation stays on the disk.
-    ActivationReportedTwice = ("an activation is reported twice", 2_000_000_018)
+    ActivationReportedTwice = ("an activation is reported twice", 2_000_000_158)
         => ["counts twice"],
 }
 
