@@ -85,9 +85,9 @@ scale: tools ## Measure history and dashboard with 1,000 features on seven simul
 	$(STAGE) "a large cluster" $(RELEASE_CARGO) test --locked --release --package leasehold-admin --lib \
 		scale:: -- --ignored --nocapture
 
-sdk: packages test-programs ## Install each SDK, try it through faults and under memory checkers, and measure it
+sdk: build packages test-programs ## Install each SDK, try it through faults and under memory checkers, and measure it
 	$(STAGE) "tools" scripts/setup sdk-test
-	$(STAGE) "installed packages" tests/system/conformance/all
+	$(STAGE) "installed packages" $(ON_RELEASE_BUILD) tests/system/conformance/all
 	$(STAGE) "AddressSanitizer and valgrind" tests/system/conformance/run --memory
 	$(STAGE) "phone menu" examples/ivr/run
 
