@@ -135,7 +135,7 @@ impl ClientMachine {
             None => Denial::unspecified(),
         };
         let has_won = false;
-        self.end_race(key, rpc.id, has_won);
+        self.end_race(now_ms, key, rpc.id, has_won);
         if self.clear_in_flight_rpc(key, rpc.id) {
             self.on_checkout_denied(now_ms, rpc, key, denial);
         }
@@ -151,7 +151,7 @@ impl ClientMachine {
     ) {
         let valid_until_ms = verdict::valid_until(rpc.sent_ms, granted.valid_for_ms);
         let is_usable = now_ms < valid_until_ms;
-        if self.end_race(key, rpc.id, is_usable) && !is_usable {
+        if self.end_race(now_ms, key, rpc.id, is_usable) && !is_usable {
             // The other request may bring the same checkout, so this one is left to expire.
             return;
         }
@@ -428,7 +428,7 @@ impl ClientMachine {
         failure: &RpcFailure,
     ) {
         let has_won = false;
-        self.end_race(key, rpc.id, has_won);
+        self.end_race(now_ms, key, rpc.id, has_won);
         if !self.clear_in_flight_rpc(key, rpc.id) {
             return;
         }

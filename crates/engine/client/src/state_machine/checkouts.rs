@@ -187,18 +187,20 @@ impl ClientMachine {
         };
         for rpc in [session.in_flight_rpc, hedge_rpc].into_iter().flatten() {
             self.canceled_rpcs.insert(rpc);
-            self.abort_if_waiting(rpc);
+            let not_before_ms = 0;
+            self.abort_if_waiting(rpc, not_before_ms);
         }
     }
 
     /// Plans to abort an RPC that waits in a node's queue, so that it leaves the queue. Other RPCs
     /// end soon, and their answers say whether there is a license to check in.
-    pub(super) fn abort_if_waiting(&mut self, rpc: RpcId) {
+    pub(super) fn abort_if_waiting(&mut self, rpc: RpcId, not_before_ms: u64) {
         if let Some(in_flight) = self.in_flight.get_mut(&rpc)
             && in_flight.is_waiting
         {
             in_flight.is_aborted = true;
-            self.planned_aborts.insert((in_flight.sent_ms + ABORT_AGE_MS_MIN, rpc));
+            let due_ms = not_before_ms.max(in_flight.sent_ms + ABORT_AGE_MS_MIN);
+            self.planned_aborts.insert((due_ms, rpc));
         }
     }
 

@@ -7,7 +7,7 @@
 //!
 //! | the first to end brings | the session | the other request |
 //! |---|---|---|
-//! | a grant | keeps that license | is aborted if it waits in a queue; its grant is checked in |
+//! | a grant | keeps that license | has `call_ms` to end before it is aborted; its grant is checked in |
 //! | a denial or a failure | waits for the other request | decides alone |
 //!
 //! A denial must not decide, because its cause may be that the other request holds the last unit.
@@ -64,7 +64,13 @@ impl ClientMachine {
     /// Ends the race of a session's two requests, because `rpc` has ended. From now on, the session
     /// waits for `rpc` if that `has_won`, and otherwise for the other request. Returns `false` if
     /// there was no race.
-    pub(super) fn end_race(&mut self, key: CheckoutKey, rpc: RpcId, has_won: bool) -> bool {
+    pub(super) fn end_race(
+        &mut self,
+        now_ms: u64,
+        key: CheckoutKey,
+        rpc: RpcId,
+        has_won: bool,
+    ) -> bool {
         let Some(session) = self.sessions.get_mut(&key) else { return false };
         let SessionStage::Asking(asking) = &mut session.stage else { return false };
         let (Some(first), Hedge::InFlight(second)) = (session.in_flight_rpc, asking.hedge) else {
@@ -74,7 +80,8 @@ impl ClientMachine {
         asking.hedge = Hedge::Ended;
         session.in_flight_rpc = Some(if has_won { rpc } else { other });
         if has_won {
-            self.abort_if_waiting(other);
+            // Its node may only be slow. An abort now could cross its grant, and strand the units.
+            self.abort_if_waiting(other, now_ms + self.timeouts.call_ms);
         }
         true
     }

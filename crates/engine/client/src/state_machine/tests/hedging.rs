@@ -155,11 +155,13 @@ fn a_site_that_is_dark_from_the_start_costs_the_first_caller_200_ms_and_later_on
 }
 
 #[test]
-fn the_request_that_loses_leaves_its_queue() {
+fn the_request_that_loses_leaves_its_queue_once_a_slow_node_has_had_time_to_grant() {
     let terms = CheckoutTerms { wait_ms: 10_000, ..checkout_request() };
     let Race { mut machine, first, second, hedged_ms, .. } = race_at(&[true, false], terms);
     machine.on_call_ended(hedged_ms + 1, second.id, Ok(granted("second")));
-    machine.tick(START_MS + 500);
+    machine.tick(hedged_ms + 2_000);
+    assert_eq!(machine.take_calls_to_abort().count(), 0, "a grant may be on its way");
+    machine.tick(hedged_ms + 2_001);
     assert_eq!(machine.take_calls_to_abort().collect::<Vec<_>>(), [first.id]);
 }
 
