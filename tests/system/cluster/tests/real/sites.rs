@@ -154,7 +154,8 @@ async fn a_site_that_comes_and_goes_has_one_outage() {
 async fn a_site_that_comes_and_goes_for_ten_minutes_has_one_outage() {
     let settings =
         ClusterSettings { network_mode: NetworkMode::Mesh, ..ClusterSettings::standard() };
-    flap_link(settings, Duration::from_secs(20), Duration::from_secs(15), 17).await;
+    let down_time = activation_timeout(&settings.timings, KilledRole::Follower);
+    flap_link(settings, Duration::from_secs(20), down_time, 17).await;
 }
 
 /// Cuts a site off from the others for `down_time`, and connects it for `up_time`, in each round.
