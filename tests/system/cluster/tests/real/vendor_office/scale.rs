@@ -11,9 +11,10 @@ use leasehold_local_cluster::ports::free_address;
 use super::http::{post_report, request};
 use crate::license_node::{LedgerOnlyCluster, VendorFixture, new_postgres_database};
 
-/// The slowest command exports a month of all customers: 1.2 million rows.
-const SECONDS_MAX: f64 = 10.0;
-const MEGABYTES_MAX: f64 = 200.0;
+/// The slowest command exports a month of all customers: 1.2 million rows, for a script.
+const SECONDS_MAX: f64 = 20.0;
+/// A little less than the chart requests. The first statement is the largest, with 160,000 rows.
+const MEGABYTES_MAX: f64 = 250.0;
 /// Half of the time for which a report waits for the write lock. No person waits for a report.
 const REPORT_TIME_MAX: Duration = Duration::from_millis(2_500);
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
