@@ -46,6 +46,8 @@ cuts: tools ## 10,000 power cuts: each keeps another part of what was not synced
 	$(STAGE) "power cuts" env LEASEHOLD_POWER_CUTS=10000 scripts/tools/nextest --profile slow \
 		--package leasehold-storage after_a_power_cut
 
+# proptest limits the values that filters reject in a whole run, so that limit grows with the cases.
 fuzz: tools ## Send the machines anything that a peer may send, in a release build (CASES=100000)
 	$(STAGE) "fuzzing, $(CASES) cases each" env LEASEHOLD_FUZZ_CASES=$(CASES) PROPTEST_CASES=$(CASES) \
+		PROPTEST_MAX_LOCAL_REJECTS=$$((100 * $(CASES))) \
 		$(RELEASE_CARGO) test --locked --release --package leasehold-machines --package leasehold-types --tests fuzz
