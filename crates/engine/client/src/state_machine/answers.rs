@@ -135,7 +135,7 @@ impl ClientMachine {
             None => Denial::unspecified(),
         };
         let has_won = false;
-        self.end_race(now_ms, key, rpc.id, has_won);
+        self.end_race(key, rpc.id, has_won);
         if self.clear_in_flight_rpc(key, rpc.id) {
             self.on_checkout_denied(now_ms, rpc, key, denial);
         }
@@ -151,9 +151,12 @@ impl ClientMachine {
     ) {
         let valid_until_ms = verdict::valid_until(rpc.sent_ms, granted.valid_for_ms);
         let is_usable = now_ms < valid_until_ms;
-        if self.end_race(now_ms, key, rpc.id, is_usable) && !is_usable {
-            // The other request may bring the same checkout, so this one is left to expire.
-            return;
+        if let Some(other) = self.end_race(key, rpc.id, is_usable) {
+            if !is_usable {
+                // The other request may bring the same checkout, so this one is left to expire.
+                return;
+            }
+            self.abort_loser(now_ms, other, renewal_time_ms(rpc.sent_ms, valid_until_ms));
         }
         let is_awaited = self.clear_in_flight_rpc(key, rpc.id);
         if is_awaited && is_usable {
@@ -428,7 +431,7 @@ impl ClientMachine {
         failure: &RpcFailure,
     ) {
         let has_won = false;
-        self.end_race(now_ms, key, rpc.id, has_won);
+        self.end_race(key, rpc.id, has_won);
         if !self.clear_in_flight_rpc(key, rpc.id) {
             return;
         }

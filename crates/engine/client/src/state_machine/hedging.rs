@@ -7,7 +7,7 @@
 //!
 //! | the first to end brings | the session | the other request |
 //! |---|---|---|
-//! | a grant | keeps that license | has `call_ms` to end before it is aborted; its grant is checked in |
+//! | a grant | keeps that license | is aborted after `call_ms`, or at the first renewal; its grant is checked in |
 //! | a denial or a failure | waits for the other request | decides alone |
 //!
 //! A denial must not decide, because its cause may be that the other request holds the last unit.
@@ -62,28 +62,30 @@ impl ClientMachine {
     }
 
     /// Ends the race of a session's two requests, because `rpc` has ended. From now on, the session
-    /// waits for `rpc` if that `has_won`, and otherwise for the other request. Returns `false` if
-    /// there was no race.
+    /// waits for `rpc` if that `has_won`, and otherwise for the other request. Returns the other
+    /// request, or `None` if there was no race.
     pub(super) fn end_race(
         &mut self,
-        now_ms: u64,
         key: CheckoutKey,
         rpc: RpcId,
         has_won: bool,
-    ) -> bool {
-        let Some(session) = self.sessions.get_mut(&key) else { return false };
-        let SessionStage::Asking(asking) = &mut session.stage else { return false };
+    ) -> Option<RpcId> {
+        let session = self.sessions.get_mut(&key)?;
+        let SessionStage::Asking(asking) = &mut session.stage else { return None };
         let (Some(first), Hedge::InFlight(second)) = (session.in_flight_rpc, asking.hedge) else {
-            return false;
+            return None;
         };
         let other = if rpc == first { second } else { first };
         asking.hedge = Hedge::Ended;
         session.in_flight_rpc = Some(if has_won { rpc } else { other });
-        if has_won {
-            // Its node may only be slow. An abort now could cross its grant, and strand the units.
-            self.abort_if_waiting(other, now_ms + self.timeouts.call_ms);
-        }
-        true
+        Some(other)
+    }
+
+    /// Plans to abort the request that has lost. Its node may only be slow, so an abort now could
+    /// cross its grant, and strand the units. A grant after the winner's renewal would strand them,
+    /// too: see [`Self::may_be_held_license`].
+    pub(super) fn abort_loser(&mut self, now_ms: u64, loser: RpcId, renewal_ms: u64) {
+        self.abort_if_waiting(loser, renewal_ms.min(now_ms + self.timeouts.call_ms));
     }
 
     /// Whether a grant that nobody waits for may be the very license that the session holds. That

@@ -166,6 +166,16 @@ fn the_request_that_loses_leaves_its_queue_once_a_slow_node_has_had_time_to_gran
 }
 
 #[test]
+fn the_request_that_loses_leaves_its_queue_by_the_first_renewal() {
+    let terms = CheckoutTerms { wait_ms: 60_000, ..checkout_request() };
+    let Race { mut machine, first, second, hedged_ms, .. } = race_at(&[true, false], terms);
+    machine.timeouts.call_ms = TTL_MS;
+    machine.on_call_ended(hedged_ms + 1, second.id, Ok(granted("second")));
+    machine.tick(hedged_ms + TTL_MS / 3);
+    assert_eq!(machine.take_calls_to_abort().collect::<Vec<_>>(), [first.id]);
+}
+
+#[test]
 fn a_renewal_finds_a_node_that_was_silent_when_its_own_node_dies() {
     let Race { mut machine, first, second, hedged_ms, .. } =
         race_at(&[false, false], checkout_request());
