@@ -11,8 +11,7 @@ use leasehold_local_cluster::ports::free_address;
 use super::http::{post_report, request};
 use crate::license_node::{LedgerOnlyCluster, VendorFixture, new_postgres_database};
 
-/// The slowest command exports a month of all customers: 1.2 million rows, for a script.
-const SECONDS_MAX: f64 = 20.0;
+const SECONDS_MAX: f64 = 10.0;
 /// A little less than the chart requests. The first statement is the largest, with 160,000 rows.
 const MEGABYTES_MAX: f64 = 250.0;
 /// Half of the time for which a report waits for the write lock. No person waits for a report.
@@ -34,6 +33,8 @@ const PAGES: [&str; 9] = [
     "/api/v1/clusters",
 ];
 
+/// A script reads its 1.2 million rows, so it may take twice as long as other commands.
+const WHOLE_MONTH: &str = "usage --by-day --month 2025-12 --json";
 /// Its 14.6 million rows are 3 GB of text, so only its memory has a limit.
 const WHOLE_YEAR: &str = "usage --by-day --json";
 const COMMANDS: [&str; 17] = [
@@ -48,7 +49,7 @@ const COMMANDS: [&str; 17] = [
     "usage",
     "usage --backup-sets",
     "usage --by-day --customer 'Customer 5000'",
-    "usage --by-day --month 2025-12 --json",
+    WHOLE_MONTH,
     "statement close 2025-11",
     "statement close 2025-12 --json",
     "statement show 2025-12 --csv",
@@ -155,7 +156,11 @@ async fn measure_commands(
         let measured = running.wait_with_output().unwrap().stdout;
         let [seconds, megabytes]: [f64; 2] = serde_json::from_slice(&measured).expect(line);
         println!("| `{line}` | {seconds:.1} | {megabytes:.0} | {} |", slowest.as_millis());
-        let is_slow = seconds > SECONDS_MAX && line != WHOLE_YEAR;
+        let is_slow = match line {
+            WHOLE_YEAR => false,
+            WHOLE_MONTH => seconds > 2.0 * SECONDS_MAX,
+            _ => seconds > SECONDS_MAX,
+        };
         if is_slow || megabytes > MEGABYTES_MAX || slowest > REPORT_TIME_MAX {
             above_limits.push(line);
         }
