@@ -90,7 +90,8 @@ def test_a_tenant_has_its_denials_by_rule_and_its_history(node: Node, sign_in: S
     person.follow("dialer")
     person.sees(re.compile("cap reached2.*feature not allowed1"), within="#table-rules")
     person.follow("Last hour")
-    person.sees(re.compile(r"Peak \d+\. The cap for asr\.\* is 20 now"), within=".chart")
+    chart = person.page.get_by_role("figure", name="asr.tier1 in use")
+    expect(chart).to_contain_text(re.compile(r"Busiest minute \d+\. The cap for asr\.\* is 20 now"))
     node.command("evict", "--older-than", "9h", "--reason", "for a mark in the chart")
     expect(person.page.locator(".chart .event").first).to_be_attached()
     person.page.get_by_label("From").fill("2001-01-01T00:00")
@@ -120,7 +121,7 @@ def test_a_year_of_a_tenant_with_many_features_charts_those_in_use_now(
     person.sees(re.compile("too many features.*voice-4.*voice-5.*voice-6", re.DOTALL))
     expect(person.page.locator(".chart")).to_have_count(3)
     person.screenshot("tenant-many-features-year")
-    for feature, shown in [("tts.voice-1", "Peak 1"), ("tts.vioce-1", "tts.vioce-1")]:
+    for feature, shown in [("tts.voice-1", "Busiest minute 1"), ("tts.vioce-1", "tts.vioce-1")]:
         person.page.get_by_label("Feature (").fill(feature)
         person.press("Show")
         person.sees(shown)
