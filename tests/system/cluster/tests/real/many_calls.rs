@@ -19,7 +19,7 @@ const TWO_FEATURES: FeatureUnitList = &[("asr.tier1", 1), ("tts.chris", 1)];
 const CALLS_PER_ENGINE: usize = 512;
 /// The maximum number of calls that begin at once. With more, the engines, which share the nodes'
 /// machine, would read some answers only after their own deadlines.
-const MAX_CALLS_PER_BATCH: usize = 20 * CALLS_PER_ENGINE;
+const MAX_CALLS_PER_BATCH: usize = 5 * CALLS_PER_ENGINE;
 
 /// How the node with all calls ends.
 #[derive(Clone, Copy, Debug)]
