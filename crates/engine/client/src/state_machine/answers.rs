@@ -50,6 +50,7 @@ impl ClientMachine {
         };
         self.canceled_rpcs.remove(&rpc_id);
         self.rpcs_to_abort.remove(&rpc_id);
+        self.retry_windows.on_rpc_ended(&keys);
         let link = &mut self.links[node];
         link.waiting_count -= usize::from(is_waiting);
         let rpc = CompletedRpc { id: rpc_id, node, sent_ms };
@@ -227,6 +228,8 @@ impl ClientMachine {
             planned_move: None,
             counted_until_ms: now_ms,
             has_sent_renewal: false,
+            is_retrying: false,
+            is_retry_queued: false,
             has_moved: false,
             is_unbroken: false,
             last_denial: v1::Reason::Unspecified,
@@ -298,6 +301,7 @@ impl ClientMachine {
                 held.last_success_sent_ms = rpc.sent_ms;
                 held.counted_until_ms = now_ms;
                 held.last_denial = v1::Reason::Unspecified;
+                held.is_retrying = false;
                 let is_in_time = now_ms < held.valid_until_ms;
                 held.is_unbroken = has_new_receipt && is_in_time;
                 if is_in_time {

@@ -23,6 +23,7 @@
 //! | `session.rs` | the state of one checkout |
 //! | `checkouts.rs` | builds, batches and cancels the requests for new licenses |
 //! | `sending.rs` | builds and batches renewals and check-ins |
+//! | `retry_window.rs` | limits how many renewals are repeated at a time |
 //! | `answers.rs` | handles the results of RPCs |
 //! | `pings.rs` | finds out which nodes serve |
 //! | `silence.rs`, `hedging.rs` | notice a node that has gone dark, and ask another one |
@@ -51,6 +52,7 @@ mod last_renewal;
 mod moves;
 mod pings;
 mod reports;
+mod retry_window;
 mod returning_units;
 mod sending;
 mod session;
@@ -183,6 +185,7 @@ pub struct ClientMachine {
     next_request_id: u128,
     sends_last_renewals: bool,
     returning_units: returning_units::ReturningUnits,
+    retry_windows: retry_window::RetryWindows,
     reports: ReportOutbox,
     failures: FailureOutbox,
     /// RPCs that the driver has not taken yet.
@@ -241,6 +244,7 @@ impl ClientMachine {
             next_request_id: first_request_id,
             sends_last_renewals: true,
             returning_units: Default::default(),
+            retry_windows: retry_window::RetryWindows::default(),
             reports: ReportOutbox::default(),
             failures: FailureOutbox::default(),
             outgoing_rpcs: Vec::new(),
@@ -343,10 +347,11 @@ impl ClientMachine {
                     let since_ms = held.valid_until_ms;
                     self.become_lapsed(now_ms, key, since_ms);
                 }
-                SessionStage::Held(_) => self.batch_renewal(now_ms, key, &mut renewals),
+                SessionStage::Held(_) => self.batch_or_queue_renewal(now_ms, key, &mut renewals),
                 SessionStage::Ending(_) => self.send_checkin(now_ms, key),
             }
         }
+        self.batch_retries(now_ms, &mut renewals);
         // Renewals that are due soon join those that are sent anyway, which saves RPCs.
         if !renewals.is_empty() {
             self.batch_early_renewals(now_ms, &mut renewals);

@@ -44,17 +44,17 @@ impl ClientMachine {
         }
     }
 
-    /// Adds a session's renewal to a batch.
+    /// Adds a session's renewal to a batch. Returns `false` if it can't be sent now.
     pub(super) fn batch_renewal(
         &mut self,
         now_ms: u64,
         key: CheckoutKey,
         renewals: &mut RenewalBatches,
-    ) {
-        let Some(session) = self.sessions.get_mut(&key) else { return };
-        let SessionStage::Held(held) = &mut session.stage else { return };
+    ) -> bool {
+        let Some(session) = self.sessions.get_mut(&key) else { return false };
+        let SessionStage::Held(held) = &mut session.stage else { return false };
         if session.in_flight_rpc.is_some() {
-            return;
+            return false;
         }
         held.has_sent_renewal = true;
         // Failback: the client moves a checkout to a node that it prefers by renewing it there.
@@ -66,12 +66,14 @@ impl ClientMachine {
             session.in_flight_usage = SessionUsage::default();
             let item = v1::RenewItem { receipt, age_ms, ..v1::RenewItem::default() };
             renewals.entry(better_node).or_default().push((key, item));
-            return;
+            return true;
         }
+        held.is_retrying = true;
         match self.router.route(now_ms, Some(held.node), &session.denied_until) {
             RouteDecision::WaitUntil(until_ms) => {
                 session.defer_until(until_ms);
                 self.reschedule(key);
+                false
             }
             RouteDecision::Node(node) => {
                 let receipt = held.receipt.clone().into();
@@ -87,6 +89,7 @@ impl ClientMachine {
                     uncounted_ms,
                 };
                 renewals.entry(node).or_default().push((key, item));
+                true
             }
         }
     }

@@ -127,6 +127,10 @@ pub(super) struct HeldStage {
     /// Until when `node` may have counted the time in use.
     pub(super) counted_until_ms: u64,
     pub(super) has_sent_renewal: bool,
+    /// The current renewal has had its first attempt.
+    pub(super) is_retrying: bool,
+    /// The next attempt waits for its turn: see `retry_window.rs`.
+    pub(super) is_retry_queued: bool,
     /// A renewal has brought a new receipt, so the units may be those of another lease.
     pub(super) has_moved: bool,
     /// The last renewal has brought `receipt`, while the license was valid.

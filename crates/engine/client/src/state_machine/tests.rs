@@ -21,6 +21,7 @@ mod hedging;
 mod last_renewal;
 mod moves;
 mod reports;
+mod retry_window;
 mod tenants;
 
 /// The lifetime in all answers of nodes.
