@@ -17,7 +17,8 @@ use leasehold_ledger::command::MemberChange;
 use leasehold_ledger::event::EventKind;
 use leasehold_ledger::id::{FeatureId, NodeId, PoolId, SetName, SiteName};
 use leasehold_ledger::{
-    Allocation, AllocationState, ContractPhase, FailoverMode, Ledger, SetRecord, SetState, SetTable,
+    ContractPhase, FailoverMode, Holding, Ledger, SetRecord, SetState, SetTable,
+    UNLIMITED_AUTONOMY_MS,
 };
 use leasehold_messages::GrantorReport;
 use leasehold_types::entitlement::SetKind;
@@ -247,8 +248,8 @@ impl<'a> LossScenario<'a> {
         let Self { ledger, lost, keeps_quorum, .. } = self;
         let sets = self.sets_afterwards();
         let surviving_sites = remaining_sites(ledger, lost);
-        let frozen = units_by_pool(self.lost_allocations().filter(|held| !self.withholds(held)));
-        let withheld = units_by_pool(self.lost_allocations().filter(|held| self.withholds(held)));
+        let frozen = units_by_pool(self.lost_holdings().filter(|held| !self.withholds(held)));
+        let withheld = units_by_pool(self.lost_holdings().filter(|held| self.withholds(held)));
         let mut impacts: BTreeMap<FeatureId, LossImpact> = BTreeMap::new();
         for (id, pool) in ledger.pools() {
             let impact = impacts.entry(pool.spec.feature.clone()).or_default();
@@ -292,7 +293,7 @@ impl<'a> LossScenario<'a> {
         let sites = remaining_sites(ledger, lost);
         // One node that withholds units is an outage of its site.
         let outage = lost.site(ledger).filter(|site| {
-            !sites.contains(site) || self.lost_allocations().any(|held| self.withholds(held))
+            !sites.contains(site) || self.lost_holdings().any(|held| self.withholds(&held))
         });
         let activated = ledger.sets().iter().filter(|(name, set)| {
             // An isolated node can't tell which site has failed.
@@ -327,8 +328,8 @@ impl<'a> LossScenario<'a> {
     #[must_use]
     pub fn withheld_sets(self) -> BTreeMap<u64, BTreeSet<&'a SetName>> {
         let mut sets: BTreeMap<u64, BTreeSet<&SetName>> = BTreeMap::new();
-        for held in self.lost_allocations().filter(|held| self.withholds(held)) {
-            let pool = self.ledger.pools().get(&held.pool.whole());
+        for held in self.lost_holdings().filter(|held| self.withholds(held)) {
+            let pool = self.ledger.pools().get(&held.pool);
             sets.entry(held.autonomy_ms).or_default().extend(pool.map(|pool| &pool.spec.set));
         }
         sets
@@ -352,16 +353,14 @@ impl<'a> LossScenario<'a> {
     }
 
     /// The licenses that the lost nodes hold, and that are not frozen yet.
-    fn lost_allocations(self) -> impl Iterator<Item = &'a Allocation> {
-        self.ledger.allocations().map(|(_, held)| held).filter(move |held| {
-            held.state == AllocationState::Live
-                && held.license_units() > 0
-                && self.lost.contains(self.ledger, held.node)
-        })
+    fn lost_holdings(self) -> impl Iterator<Item = Holding> {
+        let nodes = self.ledger.nodes().map(|(node, _)| node);
+        let lost_nodes = nodes.filter(move |node| self.lost.contains(self.ledger, *node));
+        lost_nodes.flat_map(move |node| self.ledger.holdings_of(node))
     }
 
-    fn withholds(self, held: &Allocation) -> bool {
-        held.autonomy_ms > 0 && !(self.is_orderly && held.is_unlimited())
+    fn withholds(self, held: &Holding) -> bool {
+        held.autonomy_ms > 0 && !(self.is_orderly && held.autonomy_ms == UNLIMITED_AUTONOMY_MS)
     }
 }
 
@@ -399,10 +398,10 @@ fn remaining_sites<'a>(ledger: &'a Ledger, lost: &FailureDomain) -> BTreeSet<&'a
         .collect()
 }
 
-fn units_by_pool<'a>(allocations: impl Iterator<Item = &'a Allocation>) -> BTreeMap<PoolId, u64> {
+fn units_by_pool(holdings: impl Iterator<Item = Holding>) -> BTreeMap<PoolId, u64> {
     let mut units = BTreeMap::new();
-    for allocation in allocations {
-        *units.entry(allocation.pool.whole()).or_default() += allocation.license_units();
+    for holding in holdings {
+        *units.entry(holding.pool).or_default() += holding.units.get();
     }
     units
 }

@@ -58,7 +58,7 @@ impl Grantor {
     /// The first broken invariant.
     pub fn check_invariants(&self) -> Result<(), GrantorInvariantError> {
         self.lease.check_invariants()?;
-        self.balances.check_invariants(|allocation| self.checkouts.units_in_use(allocation))?;
+        self.balances.check_invariants(self.checkouts.units_by_allocation())?;
         self.outgoing_moves.check_invariants(&self.checkouts)?;
         self.queue.check_invariants()?;
         self.moves.check_invariants(&self.queue)

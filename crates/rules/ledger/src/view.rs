@@ -23,7 +23,7 @@ use crate::record::event::LedgerEvent;
 use crate::time::Timings;
 use crate::units::Units;
 use crate::{
-    Allocation, AllocationState, AutonomyView, CLAIMS_LEVEL, Claim, LeaseRecord, Ledger,
+    Allocation, AllocationState, AutonomyView, CLAIMS_LEVEL, Claim, Holding, LeaseRecord, Ledger,
     NodeRecord, Pool, PoolSpec, SetTable, UnlimitedSet, is_default,
 };
 
@@ -181,8 +181,13 @@ impl Ledger {
         let (since, allocations, removed) = match changed_ids {
             // A delta. A changed allocation is either still live at this node, or removed.
             Some(ids) => {
-                let updated = ids.iter().copied().filter_map(view_of).collect();
-                let removed = ids.into_iter().filter(|id| view_of(*id).is_none()).collect();
+                let (mut updated, mut removed) = (Vec::new(), Vec::new());
+                for id in ids {
+                    match view_of(id) {
+                        Some(held) => updated.push(held),
+                        None => removed.push(id),
+                    }
+                }
                 (since, updated, removed)
             }
             // The full view.
@@ -369,6 +374,10 @@ impl Ledger {
     /// left out.
     pub fn live_licenses_of(&self, node: NodeId) -> impl Iterator<Item = (PoolId, Units)> {
         self.allocations.live_licenses_of(node)
+    }
+
+    pub fn holdings_of(&self, node: NodeId) -> impl Iterator<Item = Holding> {
+        self.allocations.holdings_of(node)
     }
 
     /// Where the units of a pool, a reserved part or a cap are. A whole pool includes its parts.

@@ -400,6 +400,10 @@ impl CheckoutTable {
         self.units_in_use.get(&allocation).copied().unwrap_or_default()
     }
 
+    pub(crate) fn units_by_allocation(&self) -> &BTreeMap<AllocationId, Units> {
+        &self.units_in_use
+    }
+
     fn add_units_in_use(&mut self, lines: &[ReceiptLine]) {
         for line in lines {
             let in_use = self.units_in_use.entry(line.allocation).or_default();

@@ -40,8 +40,8 @@ pub(crate) struct AllocationTable {
     pool_sums: BTreeMap<PoolId, AllocatedSums>,
     /// Licenses only.
     node_sums: BTreeMap<NodeId, AllocatedSums>,
-    /// The live units of each node by whole pool, unless they are 0.
-    live_licenses: BTreeMap<(NodeId, PoolId), u128>,
+    /// The live units of each node by whole pool and autonomy, unless they are 0.
+    live_licenses: BTreeMap<(NodeId, PoolId, u64), u128>,
     changes: BTreeMap<NodeId, NodeChangeLog>,
     /// `changes` covers the commands after this ledger version. `None` before the first command.
     tracked_since: Option<u64>,
@@ -50,6 +50,15 @@ pub(crate) struct AllocationTable {
     version: u64,
     /// The allocations that this command has created, changed or removed.
     touched: BTreeSet<AllocationId>,
+}
+
+/// The sum of a node's live license units that have the same whole pool and autonomy. After a
+/// failover, a node has an allocation for each call, but still few holdings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Holding {
+    pub pool: PoolId,
+    pub autonomy_ms: u64,
+    pub units: Units,
 }
 
 /// Allocated units of one pool or of one node, by state. The sums are `u128`, so that they can't
@@ -226,8 +235,23 @@ impl AllocationTable {
     }
 
     pub(crate) fn live_licenses_of(&self, node: NodeId) -> impl Iterator<Item = (PoolId, Units)> {
-        let keys = (node, PoolId(0))..=(node, PoolId(u32::MAX));
-        self.live_licenses.range(keys).map(|((_, pool), units)| (*pool, clamp_to_units(*units)))
+        let mut holdings = self.holdings_of(node).peekable();
+        std::iter::from_fn(move || {
+            let Holding { pool, mut units, .. } = holdings.next()?;
+            while let Some(other) = holdings.next_if(|other| other.pool == pool) {
+                units = units.checked_add(other.units).unwrap_or(Units::MAX);
+            }
+            Some((pool, units))
+        })
+    }
+
+    pub(crate) fn holdings_of(&self, node: NodeId) -> impl Iterator<Item = Holding> {
+        let keys = (node, PoolId(0), 0)..=(node, PoolId(u32::MAX), u64::MAX);
+        self.live_licenses.range(keys).map(|(&(_, pool, autonomy_ms), units)| Holding {
+            pool,
+            autonomy_ms,
+            units: clamp_to_units(*units),
+        })
     }
 
     /// Allocations of a node that have changed since `version`. `None` if the change log does not
@@ -313,7 +337,7 @@ impl AllocationTable {
         }
         change(self.node_sums.entry(node).or_default().sum_mut(state));
         if state == AllocationState::Live {
-            let key = (node, pool.whole());
+            let key = (node, pool.whole(), allocation.autonomy_ms);
             let units = self.live_licenses.entry(key).or_default();
             change(units);
             if *units == 0 {
@@ -394,13 +418,13 @@ mod tests {
             Just(AllocationState::Frozen(FrozenLease::Ended)),
             Just(AllocationState::Frozen(FrozenLease::MaybeLive)),
         ];
-        (0..3_u64, 0..3_u32, 0..9_u32, state, any::<bool>()).prop_map(
-            |(node, pool, units, state, is_bound)| Allocation {
+        (0..3_u64, 0..3_u32, 0..9_u32, state, any::<bool>(), 0..2_u64).prop_map(
+            |(node, pool, units, state, is_bound, autonomy_ms)| Allocation {
                 node: NodeId(node),
                 epoch: Epoch(1),
                 pool: PoolId(pool),
                 units: Units::from(units),
-                autonomy_ms: 0,
+                autonomy_ms,
                 state,
                 bound: is_bound.then_some(CheckoutBinding {
                     checkout: CheckoutId([1; 16]),
@@ -440,6 +464,9 @@ mod tests {
                 }
                 for node in (0..3).map(NodeId) {
                     prop_assert_eq!(table.units_of(node), rebuilt.units_of(node));
+                    let by_pool: BTreeMap<_, _> = table.live_licenses_of(node).collect();
+                    let live: u64 = by_pool.values().map(|units| units.get()).sum();
+                    prop_assert_eq!(live, table.units_of(node).0);
                     let changed = table.changed_since(node, version - 1).unwrap();
                     let differs = |id: &AllocationId| table.get(*id) != before.get(*id);
                     let of_node = |allocations: &AllocationTable| -> BTreeSet<AllocationId> {

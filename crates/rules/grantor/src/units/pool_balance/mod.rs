@@ -168,6 +168,8 @@ pub(crate) struct PoolBalances {
     bound_allocations: BTreeMap<AllocationId, BoundAllocation>,
     /// The sum of the units in `bound_allocations`, for each pool.
     bound_units_by_pool: BTreeMap<PoolId, u64>,
+    /// How many of `bound_allocations` have each autonomy. A failover may bring 100,000 of them.
+    bound_counts_by_autonomy: BTreeMap<u64, usize>,
     /// Pools with units that are being returned.
     returning_pools: BTreeSet<PoolId>,
 }
@@ -252,7 +254,7 @@ impl PoolBalances {
 
     /// The longest autonomy of all allocations.
     pub(crate) fn max_autonomy_ms(&self) -> u64 {
-        let bound = self.bound_allocations.values().map(|bound| bound.autonomy_ms);
+        let bound = self.bound_counts_by_autonomy.keys().copied();
         self.pools.values().map(PoolBalance::autonomy_ms).chain(bound).max().unwrap_or(0)
     }
 
@@ -382,9 +384,12 @@ impl PoolBalances {
 
     /// Removes a bound allocation. Returns `false` if there is none with this id.
     fn remove_bound(&mut self, id: AllocationId) -> bool {
-        let Some(BoundAllocation { pool, units, .. }) = self.bound_allocations.remove(&id) else {
+        let Some(BoundAllocation { pool, units, autonomy_ms, .. }) =
+            self.bound_allocations.remove(&id)
+        else {
             return false;
         };
+        self.uncount_autonomy(autonomy_ms);
         if let Some(sum) = self.bound_units_by_pool.get_mut(&pool) {
             *sum = sum.saturating_sub(units.get());
             if *sum == 0 {
@@ -392,6 +397,15 @@ impl PoolBalances {
             }
         }
         true
+    }
+
+    fn uncount_autonomy(&mut self, autonomy_ms: u64) {
+        if let Some(count) = self.bound_counts_by_autonomy.get_mut(&autonomy_ms) {
+            *count -= 1;
+            if *count == 0 {
+                self.bound_counts_by_autonomy.remove(&autonomy_ms);
+            }
+        }
     }
 
     /// Stores a bound allocation from a view. If it is new, adds its line to `moved_in`.
@@ -407,10 +421,12 @@ impl PoolBalances {
             return;
         }
         let AllocationView { allocation, pool, units, autonomy_ms, claim, .. } = *held;
+        *self.bound_counts_by_autonomy.entry(autonomy_ms).or_default() += 1;
         if let Some(known) = self.bound_allocations.get_mut(&allocation) {
             // This node may know more about the claim than the ledger.
-            (known.pool, known.units, known.autonomy_ms) = (pool, units, autonomy_ms);
-            return;
+            (known.pool, known.units) = (pool, units);
+            let former_ms = std::mem::replace(&mut known.autonomy_ms, autonomy_ms);
+            return self.uncount_autonomy(former_ms);
         }
         let doubtful_sources = held.doubtful_sources.clone();
         let bound = BoundAllocation { checkout, pool, units, autonomy_ms, claim, doubtful_sources };
@@ -426,16 +442,17 @@ impl PoolBalances {
     }
 
     /// Checks that no pool has more units in use than allocated, and that the checkout table counts
-    /// the same units in use. `units_in_checkouts` returns the table's count for an allocation. The
+    /// the same units in use. `units_in_checkouts` has the table's count for each allocation. The
     /// running time is proportional to the number of pools and of checkouts that moved here. That
     /// matters because the grantor serves no request meanwhile.
     pub(crate) fn check_invariants(
         &self,
-        units_in_checkouts: impl Fn(AllocationId) -> Units,
+        units_in_checkouts: &BTreeMap<AllocationId, Units>,
     ) -> Result<(), GrantorInvariantError> {
         for balance in self.pools.values() {
             balance.check_invariants()?;
-            let in_checkouts = units_in_checkouts(balance.allocation);
+            let in_checkouts =
+                units_in_checkouts.get(&balance.allocation).copied().unwrap_or_default();
             if balance.in_use != in_checkouts {
                 return Err(GrantorInvariantError::UsedUnitsDiffer {
                     allocation: balance.allocation,
@@ -444,11 +461,16 @@ impl PoolBalances {
                 });
             }
         }
+        // A merge join, because both maps may have an entry for each checkout.
+        let mut counts = units_in_checkouts.iter().peekable();
         for (allocation, BoundAllocation { units, .. }) in &self.bound_allocations {
+            while counts.next_if(|(id, _)| *id < allocation).is_some() {}
             // A count of 0 is valid while the units wait to be returned. Either their checkout has
             // ended, or they arrived after the checkout had already been given other units of this
             // node.
-            let in_checkouts = units_in_checkouts(*allocation);
+            let in_checkouts = counts
+                .next_if(|(id, _)| *id == allocation)
+                .map_or(Units::ZERO, |(_, count)| *count);
             if !in_checkouts.is_zero() && in_checkouts != *units {
                 return Err(GrantorInvariantError::UsedUnitsDiffer {
                     allocation: *allocation,
@@ -481,9 +503,9 @@ mod tests {
     /// Allocations that a ledger may list for a node: at most one own allocation for each pool.
     fn any_allocations() -> impl Strategy<Value = BTreeMap<AllocationId, AllocationView>> {
         let bound = prop::option::of((0..6_u8).prop_map(|number| CheckoutId([number; 16])));
-        btree_map(0..12_u64, (0..5_u32, bound), 0..9).prop_map(|rows| {
+        btree_map(0..12_u64, (0..5_u32, bound, 0..3_u64), 0..9).prop_map(|rows| {
             let mut own = BTreeSet::new();
-            let rows = rows.into_iter().map(|(id, (units, bound))| {
+            let rows = rows.into_iter().map(|(id, (units, bound, autonomy_ms))| {
                 let allocation = AllocationId(id);
                 let pool = PoolId(u32::try_from(id % 3).unwrap());
                 (
@@ -494,7 +516,7 @@ mod tests {
                         allocation,
                         pool,
                         units: Units::from(units),
-                        autonomy_ms: 0,
+                        autonomy_ms,
                         bound,
                         tag: Default::default(),
                     },
@@ -536,6 +558,11 @@ mod tests {
                     balances.start_return(PoolId(1), Units::ONE);
                 }
                 prop_assert_eq!(format!("{by_changes:?}"), format!("{by_full_views:?}"));
+                let mut counts = BTreeMap::new();
+                for bound in by_changes.bound_allocations.values() {
+                    *counts.entry(bound.autonomy_ms).or_default() += 1;
+                }
+                prop_assert_eq!(&by_changes.bound_counts_by_autonomy, &counts);
                 before = after;
             }
         }

@@ -27,10 +27,7 @@ impl PoolBalance {
 impl PoolBalances {
     pub(crate) fn has_unlimited(&self) -> bool {
         self.pools.values().any(PoolBalance::is_unlimited)
-            || self
-                .bound_allocations
-                .values()
-                .any(|bound| bound.autonomy_ms == UNLIMITED_AUTONOMY_MS)
+            || self.bound_counts_by_autonomy.contains_key(&UNLIMITED_AUTONOMY_MS)
     }
 
     pub(crate) fn unlimited_allocations(&self) -> BTreeMap<AllocationId, AllocationView> {
