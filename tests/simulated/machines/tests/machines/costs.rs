@@ -37,6 +37,7 @@ use leasehold_types::limits::ACTIONS_PER_OPERATION_MAX;
 
 use crate::cluster::thread_cpu_time;
 use crate::cost_table::{CostTable, kilobytes};
+use crate::scale::RENEWAL_US_MAX;
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 /// How many renewals an engine sends in one request.
@@ -712,7 +713,7 @@ fn cost_of_each_step_by_number_of_nodes_and_pools() {
         let renewals = receipts.len() as f64;
         table.add(
             "renewal, at the grantor",
-            Some(2.0),
+            Some(RENEWAL_US_MAX),
             median_us(21, || world.renew(FIRST_NODE, &receipts)) / renewals,
         );
         table.add(
@@ -780,7 +781,7 @@ fn cost_of_requests_by_number_of_outstanding_checkouts() {
         let renewals = sample.len() as f64;
         table.add(
             "renewal",
-            Some(2.0),
+            Some(RENEWAL_US_MAX),
             median_us(21, || world.renew(FIRST_NODE, &sample)) / renewals,
         );
         let mut granted_batches = Vec::new();

@@ -10,6 +10,7 @@
 
 use std::time::Duration;
 
+use leasehold_analysis::loss::{ReportsByNode, unreplaced_units_by_site};
 use leasehold_grantor::message::EngineUsage;
 use leasehold_ledger::NodeView;
 use leasehold_ledger::command::{AllocationAction, Command, Heartbeat};
@@ -79,6 +80,32 @@ fn run_takeover(calls: usize) -> MeasuredCluster {
     cluster.reset_measurements();
     assert_eq!(cluster.renew(2, &receipts), calls);
     cluster
+}
+
+/// Each moved call has allocations of its own. The grantor looks for unlimited units with each view,
+/// and no log entry is applied while the monitor analyzes the ledger.
+#[test]
+fn frequent_questions_about_allocations_cost_the_same_however_many_calls_have_moved() {
+    let mut clusters = [10, 4_000].map(run_takeover);
+    let mut ratio_of = |step: fn(&mut MeasuredCluster)| {
+        median_ratio::<9>(|| {
+            clusters.each_mut().map(|cluster| {
+                let started_at = thread_cpu_time();
+                (0..20).for_each(|_| step(cluster));
+                thread_cpu_time() - started_at
+            })
+        })
+    };
+    let analysis = ratio_of(|cluster| {
+        let units = unreplaced_units_by_site(&cluster.replica.ledger, &ReportsByNode::new());
+        assert!(!units.is_empty());
+    });
+    let search = ratio_of(|cluster| {
+        cluster.with_grantor(NodeId(2), |grantor, _| {
+            assert!((0..20).all(|_| grantor.has_surrendered()));
+        });
+    });
+    assert!(analysis < 3.0 && search < 3.0, "ratios: analysis {analysis:.1}, search {search:.1}");
 }
 
 /// A dead node keeps its lease for ten seconds. Regression: in that time, the other nodes asked the
@@ -220,6 +247,9 @@ fn a_grantor_returns_units_of_more_pools_than_fit_into_one_operation() {
     );
 }
 
+/// A million calls renew on one core, even if it has no instructions for SHA-256.
+pub(crate) const RENEWAL_US_MAX: f64 = 10.0;
+
 /// The size of the large cluster, and how often each of its costs is measured.
 const NODES: u64 = 100;
 const FEATURES: usize = 1_000;
@@ -255,7 +285,8 @@ fn measure_a_large_cluster() {
         assert_eq!(cluster.check_out(1, 20, &[feature]).len(), 20);
     }
     let checkout = cluster.driver.grantor_cost[&NodeId(1)] / 1_000;
-    costs.record("a checkout with its share of draws, grantor", checkout, 20.0);
+    // 10,000 new calls a second fit on one core, even if the node must draw all their units.
+    costs.record("a checkout with its share of draws, grantor", checkout, 100.0);
     assert!(costs.over_limit.is_empty(), "{}", costs.over_limit.join("\n"));
 }
 
@@ -283,7 +314,7 @@ fn measure_grantor(
         }
         // The lowest of three measurements counts, because other programs use the same core.
         let cost = (0..3).map(|_| cost_of_renewals(cluster, node_receipts, ROUNDS)).min().unwrap();
-        costs.record(label, cost / (ROUNDS * 1_000), 2.0);
+        costs.record(label, cost / (ROUNDS * 1_000), RENEWAL_US_MAX);
         if is_overdrawn {
             cluster.restore_set_names();
             cluster.advance(2_000);
