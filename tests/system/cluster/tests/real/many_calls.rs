@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use leasehold_clock::Clock;
 use leasehold_cluster_tests::{
     CallPattern, Cluster, ClusterSettings, EngineGroup, assert_not_over_issued, cpu_time,
-    wait_for_running_calls,
+    wait_for_started_calls,
 };
 use leasehold_wire::v1::StatusRequest;
 
@@ -88,7 +88,8 @@ async fn end_node_under_load(settings: ClusterSettings, load: TakeoverLoad) -> T
         engines.add(full_engines, &config, call_pattern(CALLS_PER_ENGINE));
         engines.add(usize::from(remaining_calls > 0), &config, call_pattern(remaining_calls));
         calls_started += batch;
-        wait_for_running_calls(&use_log, calls_started, Duration::from_secs(60)).await;
+        // Counting the running calls would lock all engines out of their log for most of the time.
+        wait_for_started_calls(&use_log, calls_started - 1, Duration::from_secs(60)).await;
     }
 
     match end {
