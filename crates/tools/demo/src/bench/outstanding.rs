@@ -35,8 +35,8 @@ pub struct Level {
     pub resident_mb: f64,
 }
 
-/// The maximum memory that an outstanding checkout may add. A million checkouts then take 200 MB.
-const MAX_BYTES_PER_CHECKOUT: f64 = 200.0;
+/// The maximum memory that an outstanding checkout may add. A full node, with 4 million, then takes 1 GB.
+const MAX_BYTES_PER_CHECKOUT: f64 = 250.0;
 /// The batch size for filling the node: the most checkouts (items) that one request may have.
 const FILL_BATCH_ITEMS: usize = leasehold_types::limits::ITEMS_PER_REQUEST_MAX;
 /// The batch size of a measured request, and the number of such requests at each level.

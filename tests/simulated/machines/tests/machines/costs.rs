@@ -44,6 +44,10 @@ const CLUSTER: ClusterId = ClusterId([7; 16]);
 const RENEWAL_BATCH_SIZE: usize = 512;
 /// The lifetime of checkouts. It is so long that none ends during a measurement.
 const TTL_MS: u64 = 3_600_000;
+/// One such step a second for each of 100 nodes takes 1 % of a core.
+const LEADER_STEP_US_MAX: f64 = 100.0;
+/// Usage may delay a caller's draw for as long as the grantor's longest step delays a checkout.
+const SEGMENT_US_MAX: f64 = 10_000.0;
 
 /// A ledger, and the grantors of some of its nodes.
 struct CostWorld {
@@ -725,7 +729,7 @@ fn cost_of_each_step_by_number_of_nodes_and_pools() {
         let allocator = Allocator::new(now(world.now_ms));
         let mut leader = MeasuredLeader { allocator, world: &mut world };
         let mut seq = 1_000;
-        table.add("heartbeat, at the leader", Some(20.0), {
+        table.add("heartbeat, at the leader", Some(LEADER_STEP_US_MAX), {
             median_us(21, || {
                 seq += 1;
                 leader.heartbeat(seq)
@@ -734,7 +738,7 @@ fn cost_of_each_step_by_number_of_nodes_and_pools() {
         let mut next_pool = pool_ids.iter().cycle();
         table.add(
             "draw, at the leader",
-            Some(20.0),
+            Some(LEADER_STEP_US_MAX),
             median_us(201, || leader.draw(SECOND_NODE, *next_pool.next().unwrap())),
         );
         table.add("tick of the leader", None, median_us(201, || leader.tick()));
@@ -923,7 +927,7 @@ fn cost_of_usage_by_number_of_features() {
         let series = world.replica.ledger.usage().totals.series;
         let mut nodes = (1..=100).map(NodeId);
         let mut log_kb = 0.0;
-        table.add("µs of CPU to add a segment", Some(2_000.0), {
+        table.add("µs of CPU to add a segment", Some(SEGMENT_US_MAX), {
             median_us(100, || {
                 let segment =
                     Segment { series, number: 1, counted: counted.clone(), ..Segment::default() };
