@@ -315,8 +315,7 @@ impl ClientMachine {
                 }
                 self.reschedule(key);
             }
-            // The answer arrived after the deadline. The node has extended the checkout anyway, so
-            // check it in.
+            // The answer came after the deadline. The node has extended the checkout, so check it in.
             SessionStage::Held(held) if is_awaited => {
                 let since_ms = held.valid_until_ms;
                 let receipt =
