@@ -17,7 +17,7 @@ use leasehold_ledger::command::MemberChange;
 use leasehold_ledger::event::EventKind;
 use leasehold_ledger::id::{FeatureId, NodeId, PoolId, SetName, SiteName};
 use leasehold_ledger::{
-    ContractPhase, FailoverMode, Holding, Ledger, SetRecord, SetState, SetTable,
+    ContractPhase, FailoverMode, Ledger, LicenseHolding, SetRecord, SetState, SetTable,
     UNLIMITED_AUTONOMY_MS,
 };
 use leasehold_messages::GrantorReport;
@@ -353,13 +353,13 @@ impl<'a> LossScenario<'a> {
     }
 
     /// The licenses that the lost nodes hold, and that are not frozen yet.
-    fn lost_holdings(self) -> impl Iterator<Item = Holding> {
+    fn lost_holdings(self) -> impl Iterator<Item = LicenseHolding> {
         let nodes = self.ledger.nodes().map(|(node, _)| node);
         let lost_nodes = nodes.filter(move |node| self.lost.contains(self.ledger, *node));
         lost_nodes.flat_map(move |node| self.ledger.holdings_of(node))
     }
 
-    fn withholds(self, held: &Holding) -> bool {
+    fn withholds(self, held: &LicenseHolding) -> bool {
         held.autonomy_ms > 0 && !(self.is_orderly && held.autonomy_ms == UNLIMITED_AUTONOMY_MS)
     }
 }
@@ -398,7 +398,7 @@ fn remaining_sites<'a>(ledger: &'a Ledger, lost: &FailureDomain) -> BTreeSet<&'a
         .collect()
 }
 
-fn units_by_pool(holdings: impl Iterator<Item = Holding>) -> BTreeMap<PoolId, u64> {
+fn units_by_pool(holdings: impl Iterator<Item = LicenseHolding>) -> BTreeMap<PoolId, u64> {
     let mut units = BTreeMap::new();
     for holding in holdings {
         *units.entry(holding.pool).or_default() += holding.units.get();

@@ -76,7 +76,7 @@ use crate::policy::CallTag;
 use crate::units::Units;
 use crate::usage::Series;
 
-pub use accounting::allocations::Holding;
+pub use accounting::allocations::LicenseHolding;
 pub use accounting::claims::{CLAIMS_LEVEL, Claim};
 pub use accounting::pools::{Pool, PoolSpec};
 pub use invariant::{InvariantViolation, check_transition};

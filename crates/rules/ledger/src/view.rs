@@ -23,8 +23,8 @@ use crate::record::event::LedgerEvent;
 use crate::time::Timings;
 use crate::units::Units;
 use crate::{
-    Allocation, AllocationState, AutonomyView, CLAIMS_LEVEL, Claim, Holding, LeaseRecord, Ledger,
-    NodeRecord, Pool, PoolSpec, SetTable, UnlimitedSet, is_default,
+    Allocation, AllocationState, AutonomyView, CLAIMS_LEVEL, Claim, LeaseRecord, Ledger,
+    LicenseHolding, NodeRecord, Pool, PoolSpec, SetTable, UnlimitedSet, is_default,
 };
 
 /// What one node holds after `version` commands: all of its allocations, or only those that have
@@ -376,7 +376,7 @@ impl Ledger {
         self.allocations.live_licenses_of(node)
     }
 
-    pub fn holdings_of(&self, node: NodeId) -> impl Iterator<Item = Holding> {
+    pub fn holdings_of(&self, node: NodeId) -> impl Iterator<Item = LicenseHolding> {
         self.allocations.holdings_of(node)
     }
 

@@ -55,7 +55,7 @@ pub(crate) struct AllocationTable {
 /// The sum of a node's live license units that have the same whole pool and autonomy. After a
 /// failover, a node has an allocation for each call, but still few holdings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Holding {
+pub struct LicenseHolding {
     pub pool: PoolId,
     pub autonomy_ms: u64,
     pub units: Units,
@@ -237,7 +237,7 @@ impl AllocationTable {
     pub(crate) fn live_licenses_of(&self, node: NodeId) -> impl Iterator<Item = (PoolId, Units)> {
         let mut holdings = self.holdings_of(node).peekable();
         std::iter::from_fn(move || {
-            let Holding { pool, mut units, .. } = holdings.next()?;
+            let LicenseHolding { pool, mut units, .. } = holdings.next()?;
             while let Some(other) = holdings.next_if(|other| other.pool == pool) {
                 units = units.checked_add(other.units).unwrap_or(Units::MAX);
             }
@@ -245,9 +245,9 @@ impl AllocationTable {
         })
     }
 
-    pub(crate) fn holdings_of(&self, node: NodeId) -> impl Iterator<Item = Holding> {
+    pub(crate) fn holdings_of(&self, node: NodeId) -> impl Iterator<Item = LicenseHolding> {
         let keys = (node, PoolId(0), 0)..=(node, PoolId(u32::MAX), u64::MAX);
-        self.live_licenses.range(keys).map(|(&(_, pool, autonomy_ms), units)| Holding {
+        self.live_licenses.range(keys).map(|(&(_, pool, autonomy_ms), units)| LicenseHolding {
             pool,
             autonomy_ms,
             units: clamp_to_units(*units),
