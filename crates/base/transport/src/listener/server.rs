@@ -226,7 +226,14 @@ fn server_config(
     let verifier = Arc::new(RoleVerifier::new(kind, is_certificate_required, material, registry)?);
     let chain = own.chain.clone();
     let key = own.key.clone_key();
-    let mut config = ServerConfig::builder_with_provider(crypto_provider())
+    let provider = crypto_provider();
+    // The first random byte costs AWS-LC 0.1 s of processor time. Without this, the first handshakes
+    // would block the listener's threads, on an overloaded machine until the watchdog aborts the node.
+    provider
+        .secure_random
+        .fill(&mut [0])
+        .map_err(|error| material.to_tls_error("server", error.into()))?;
+    let mut config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| material.to_tls_error("server", error))?
         .with_client_cert_verifier(verifier.clone())
