@@ -187,7 +187,8 @@ impl Grantor {
         let entitled =
             self.catalog.directory.entitled_units(&line.feature, waiter.scope.engine_build);
         let breakdown = match self.operations.last_result(&pools) {
-            Some(AllocationResult::Fulfilled) if waiter.is_no_wait => {
+            // `None`: the answer was about other pools, such as the tenant's reserved ones.
+            Some(AllocationResult::Fulfilled) | None if waiter.is_no_wait => {
                 return DenialKind::NotReady.into();
             }
             Some(AllocationResult::Recalling(breakdown))

@@ -125,6 +125,17 @@ fn only_a_denial_at_a_limit_that_works_is_no_harm() {
 }
 
 #[test]
+fn a_used_up_reservation_is_no_shortage_while_a_slow_leader_may_have_shared_units() {
+    let mut node = Scene::new(json!({"default": {"reserve": {"cpa": 1}}})).node;
+    node.is_connected = false;
+    let ticket = node.checkout(1, &[("cpa", 9)]);
+    node.advance(100);
+    node.deliver_operation(&node.unanswered_operation());
+    node.advance(600);
+    assert_eq!(node.expect_denial(ticket).reason, DenialKind::NotReady);
+}
+
+#[test]
 fn an_expired_checkout_is_abandoned_until_its_engine_misses_it() {
     let mut scene = Scene::new(json!({}));
     let receipt = scene.node.expect_granted(1, &[("cpa", 1)]);
