@@ -21,7 +21,7 @@ use leasehold_ledger::time::{Moment, Now};
 use leasehold_messages::{Denial, DenialKind, FeatureUnits};
 
 use crate::Grantor;
-use crate::calls::checkout_moves::{CheckoutMove, MovePhase, SourceNode, SubstituteUnits};
+use crate::calls::checkout_moves::{MovePhase, SourceNode, SubstituteUnits};
 use crate::queue::wait_queue::{Waiter, WaiterKind};
 use crate::receipt::{ReceiptLine, ReceiptLines};
 use crate::tenants::reserved_parts::PoolReach;
@@ -99,9 +99,6 @@ impl Grantor {
         {
             return self.moves.set_phase(id, MovePhase::HandingOver(source));
         }
-        if self.may_source_be_restarting(id) {
-            return self.abort_move(id, &DenialKind::NotReady.into());
-        }
         if self.moves.get(id).is_some_and(|checkout_move| checkout_move.has_call_ended) {
             return self.abort_move(id, &DenialKind::ReceiptExpired.into());
         }
@@ -149,17 +146,6 @@ impl Grantor {
         let tenant = checkout_move.receipt.tag.tenant;
         checkout_move.has_call_ended
             || (come_in_time && lines.iter().any(|line| self.is_busy(tenant, line.pool)))
-    }
-
-    /// Whether a call can wait for a node that may have restarted together with this one, as in a
-    /// recovery. Otherwise the first node back would spend its free units on the other's calls.
-    fn may_source_be_restarting(&self, id: CheckoutId) -> bool {
-        let Some(CheckoutMove { receipt, age_ms, .. }) = self.moves.get(id) else { return false };
-        receipt.node != self.config.node
-            && (1..self.catalog.timings().checkout_ttl_ms / 2).contains(age_ms)
-            && receipt.lines.iter().all(|line| {
-                self.balances.get(line.pool).is_some_and(|balance| balance.unclaimed() > 0)
-            })
     }
 
     /// Whether this node uses more than half of an equal share of the pool, or of the tenant's cap.
