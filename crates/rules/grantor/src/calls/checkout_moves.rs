@@ -14,12 +14,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use leasehold_ledger::command::AllocationAction;
 use leasehold_ledger::id::{CheckoutId, Epoch, NodeId};
 use leasehold_ledger::time::Moment;
 use leasehold_messages::ResponseTicket;
 
 use crate::EngineSlot;
-use crate::calls::hand_over::ExpiringCheckoutSet;
+use crate::calls::hand_over::{ExpiringCheckoutSet, to_allocation_lines};
 use crate::invariant::GrantorInvariantError;
 use crate::message::EngineUsage;
 use crate::queue::wait_queue::{QueueKey, WaitQueue};
@@ -136,6 +137,8 @@ pub(crate) struct CheckoutMoves {
     pub(crate) receipts_without_age: ExpiringCheckoutSet,
     /// Checkouts whose units the ledger has just withheld: see `Grantor::try_known_substitution`.
     pub(crate) withheld: ExpiringCheckoutSet,
+    /// Moves that timed out before their reclaim was sent: see `unsent_reclaims.rs`.
+    pub(crate) unsent: BTreeMap<CheckoutId, CheckoutMove>,
 }
 
 /// Secondary indexes, derived from `CheckoutMoves::by_checkout`.
@@ -152,6 +155,14 @@ struct MoveIndex {
 }
 
 impl CheckoutMove {
+    pub(crate) fn reclaim_action(&self) -> AllocationAction {
+        AllocationAction::Reclaim {
+            checkout: self.receipt.checkout,
+            lines: to_allocation_lines(&self.receipt.lines),
+            tag: self.receipt.tag,
+        }
+    }
+
     /// When the move must be answered or removed.
     fn deadline(&self) -> Moment {
         if self.has_waiting_requests() { self.response_deadline } else { self.expires_at }
@@ -218,6 +229,7 @@ impl CheckoutMoves {
     pub(crate) fn insert(&mut self, checkout_move: CheckoutMove) {
         let id = checkout_move.receipt.checkout;
         debug_assert!(!self.by_checkout.contains_key(&id), "each checkout has at most one move");
+        self.unsent.remove(&id);
         self.index.deadlines.insert((checkout_move.deadline(), id));
         self.index.enter_phase(id, &checkout_move);
         self.by_checkout.insert(id, checkout_move);

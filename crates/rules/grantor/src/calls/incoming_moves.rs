@@ -47,7 +47,6 @@ use leasehold_types::sdk_contract::RENEWALS_PER_TTL;
 use crate::calls::checkout_moves::{CheckoutMove, MovePhase, SourceNode};
 use crate::calls::checkout_table::{CheckoutOrigin, CheckoutState, CheckoutUsage};
 use crate::calls::engine_requests::RenewalInput;
-use crate::calls::hand_over::to_allocation_lines;
 use crate::lease::granting_right::GrantingRight;
 use crate::message::{EngineUsage, GrantorResponse};
 use crate::receipt::{Receipt, ReceiptLine, ReceiptLines};
@@ -58,6 +57,8 @@ use crate::{EngineSlot, Grantor};
 /// request, and waits 2 s for the answer. So one slow checkout must not delay the others for longer
 /// than this.
 pub(crate) const MOVE_RESPONSE_TIMEOUT_MS: u64 = 1_000;
+/// How long an attempt is remembered: enough for an engine to ask the other nodes and come back.
+pub(crate) const RETRY_MEMORY_MS: u64 = 5_000;
 /// The delay before the heartbeat that fetches handed-over checkouts. With this delay, one
 /// heartbeat fetches all checkouts that arrive together.
 const EARLY_HEARTBEAT_DELAY_MS: u64 = 20;
@@ -196,14 +197,9 @@ impl Grantor {
                 continue;
             }
             self.moves.set_phase(checkout, MovePhase::ReclaimInFlight);
-            let Some(checkout_move) = self.moves.get(checkout) else { continue };
-            let lines = to_allocation_lines(&checkout_move.receipt.lines);
-            reclaims.push(AllocationAction::Reclaim {
-                checkout,
-                lines,
-                tag: checkout_move.receipt.tag,
-            });
+            reclaims.extend(self.moves.get(checkout).map(CheckoutMove::reclaim_action));
         }
+        reclaims.extend(self.take_unsent_reclaims(now.steady, limit - reclaims.len()));
         reclaims
     }
 
@@ -581,8 +577,8 @@ impl Grantor {
                 (keep_move, checkout_move.take_tickets())
             });
             let Some((keep_move, tickets)) = timed_out else { continue };
-            if !keep_move {
-                self.moves.remove(id);
+            if !keep_move && let Some(timed_out) = self.moves.remove(id) {
+                self.keep_unsent_reclaim(timed_out);
             }
             tickets.into_iter().for_each(|ticket| self.deny(ticket, DenialKind::NotReady));
         }

@@ -16,4 +16,5 @@ mod pool_switch;
 mod sharded_index;
 pub(crate) mod stale_copies;
 mod substitution;
+mod unsent_reclaims;
 mod validation;

@@ -22,12 +22,10 @@ use leasehold_messages::{Denial, DenialKind, FeatureUnits};
 
 use crate::Grantor;
 use crate::calls::checkout_moves::{MovePhase, SourceNode, SubstituteUnits};
+use crate::calls::incoming_moves::RETRY_MEMORY_MS;
 use crate::queue::wait_queue::{Waiter, WaiterKind};
 use crate::receipt::{ReceiptLine, ReceiptLines};
 use crate::tenants::reserved_parts::PoolReach;
-
-/// Long enough for an engine to ask the other nodes and come back.
-const WITHHELD_MEMORY_MS: u64 = 5_000;
 
 impl Grantor {
     /// Makes a move wait for free units of this node, which replace all its lines.
@@ -58,7 +56,7 @@ impl Grantor {
         // Remove up to two expired entries for each new one, so that the set shrinks over time.
         self.moves.withheld.take_expired(now.steady, 2);
         if matches!(outcome, ActionOutcome::Withheld { .. }) {
-            self.moves.withheld.insert(id, now.steady + WITHHELD_MEMORY_MS);
+            self.moves.withheld.insert(id, now.steady + RETRY_MEMORY_MS);
         } else {
             self.moves.withheld.remove(id);
         }

@@ -16,6 +16,7 @@ use leasehold_types::limits::LINES_PER_RECEIPT_MAX;
 
 use super::harness::*;
 use crate::calls::checkout_table::EXPIRY_BUCKET_MS;
+use crate::calls::incoming_moves::RETRY_MEMORY_MS;
 use crate::message::GrantorResponse;
 use crate::receipt::ReceiptLine;
 
@@ -119,6 +120,47 @@ fn late_units_stay_with_their_call() {
     assert_eq!((status.running, status.counters.reclaimed), (1, 1), "the units have arrived");
     fixture.advance(25_000);
     assert_eq!(fixture.grantor.status().running, 1, "the engine may have renewed at another node");
+}
+
+/// A dead node had all units. The renewal of its call times out behind a new caller's operation.
+fn renew_behind_a_slow_commit() -> (GrantorFixture, Vec<u8>) {
+    let mut fixture = GrantorFixture::with_lease(vec![production_set("all", &[("cpa", 1)])]);
+    let allocation = fixture.draw_at(2, FIRST_POOL, 1);
+    let epoch = newest_epoch(&fixture.replica.ledger, 2);
+    fixture.freeze(2);
+    let line = ReceiptLine { pool: FIRST_POOL, allocation, units: Units::from(1) };
+    let receipt = make_receipt(2, epoch, 1, &[line]);
+    fixture.is_connected = false;
+    fixture.checkout(1, &[("cpa", 1)]);
+    let ticket = fixture.renew(&receipt, 10_000);
+    fixture.advance(1_000);
+    assert_eq!(fixture.expect_denial(ticket), plain_denial(DenialKind::NotReady));
+    (fixture, receipt)
+}
+
+#[test]
+fn an_operation_that_leaves_between_two_attempts_of_an_engine_reclaims_its_call() {
+    let (mut fixture, receipt) = renew_behind_a_slow_commit();
+    fixture.is_connected = true;
+    fixture.advance(2_000);
+    fixture.is_connected = false;
+    let ticket = fixture.renew(&receipt, 13_000);
+    assert!(matches!(fixture.answer(ticket), Some(GrantorResponse::Renewed { .. })));
+}
+
+#[test]
+fn a_call_is_not_reclaimed_if_its_engine_has_checked_in_or_stays_away() {
+    for has_checked_in in [true, false] {
+        let (mut fixture, receipt) = renew_behind_a_slow_commit();
+        if has_checked_in {
+            fixture.checkin(&receipt);
+        } else {
+            fixture.advance(RETRY_MEMORY_MS);
+        }
+        fixture.is_connected = true;
+        fixture.advance(4_000);
+        assert_eq!(fixture.grantor.status().counters.reclaimed, 0, "{has_checked_in}");
+    }
 }
 
 /// Running calls are ahead of new requests in the queue. Regression: a running call needed free
