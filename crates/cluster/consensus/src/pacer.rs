@@ -5,6 +5,10 @@
 //! next election as soon as its vote is on disk. So a node whose vote took 1 s pauses for 2 s, and
 //! for one more election timeout after each election that has failed.
 //!
+//! A node that grants a pre-vote or votes also *yields* to that election for two syncs: it pauses, and
+//! grants no pre-vote. A candidate is silent while it syncs its own vote, so a second one in the same
+//! term could depose the first just after that has won.
+//!
 //! Every election that a timeout starts begins with a pre-vote, and `peers/client.rs` sends none
 //! during a pause. The node still votes for others. With fast disks, the first pause ends long
 //! before the election timeout, so it doesn't delay a failover.
@@ -27,6 +31,8 @@ struct PacerState {
     /// The term of this node's last vote. `None` once a leader is known.
     election_term: Option<u64>,
     failed_elections: u32,
+    /// Set if this node has yielded since it last had a leader.
+    yields_until: Option<Instant>,
     /// How long the last append took to reach this node's disk.
     append_latency: Duration,
     /// How long this leader's last commit took, which shows how fast its followers' disks are.
@@ -48,7 +54,8 @@ impl ElectionPacer {
     }
 
     pub(crate) fn is_paused(&self) -> bool {
-        self.lock().paused_until.is_some_and(|until| Instant::now() < until)
+        let state = self.lock();
+        state.paused_until.max(state.yields_until).is_some_and(|until| Instant::now() < until)
     }
 
     /// Pauses after this node has voted in `term`. The vote took `latency` to reach the disk.
@@ -59,6 +66,20 @@ impl ElectionPacer {
         }
         let pause = SYNCS_PER_VOTE * latency + state.failed_elections * self.election_max;
         state.paused_until = Some(Instant::now() + pause.min(MAX_PAUSE));
+        state.yield_for_a_vote(latency);
+    }
+
+    /// Whether a pre-vote may be granted. After the first, this node yields for as long as its own
+    /// disk would take for a vote. It does so only once, because a candidate that reaches no quorum
+    /// asks again and again.
+    pub(crate) fn admit_pre_vote(&self) -> bool {
+        let mut state = self.lock();
+        if let Some(until) = state.yields_until {
+            return until <= Instant::now();
+        }
+        let latency = state.append_latency;
+        state.yield_for_a_vote(latency);
+        true
     }
 
     /// Pauses for the time that a leadership transfer will wait for disks, and returns that time.
@@ -77,7 +98,10 @@ impl ElectionPacer {
     }
 
     pub(crate) fn record_append(&self, latency: Duration) {
-        self.lock().append_latency = latency;
+        let mut state = self.lock();
+        state.append_latency = latency;
+        // The old leader has outlasted the candidate.
+        state.yields_until.take_if(|until| *until <= Instant::now());
     }
 
     pub(crate) fn record_commit(&self, latency: Duration) {
@@ -86,6 +110,12 @@ impl ElectionPacer {
 
     fn lock(&self) -> MutexGuard<'_, PacerState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl PacerState {
+    fn yield_for_a_vote(&mut self, sync_latency: Duration) {
+        self.yields_until = Some(Instant::now() + (SYNCS_PER_VOTE * sync_latency).min(MAX_PAUSE));
     }
 }
 
@@ -106,5 +136,18 @@ mod tests {
         pacer.on_new_leader();
         assert!(!pacer.is_paused());
         assert_eq!(pause_s(6), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_with_a_slow_disk_yields_after_its_first_pre_vote_and_after_a_vote() {
+        let second = Duration::from_secs(1);
+        let pacer = ElectionPacer::new(second);
+        pacer.record_append(second);
+        assert!(pacer.admit_pre_vote());
+        assert!(pacer.is_paused() && !pacer.admit_pre_vote());
+        tokio::time::advance(2 * second).await;
+        assert!(pacer.admit_pre_vote() && pacer.admit_pre_vote() && !pacer.is_paused());
+        pacer.pause_after_vote(1, second);
+        assert!(!pacer.admit_pre_vote());
     }
 }

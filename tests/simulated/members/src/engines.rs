@@ -233,6 +233,7 @@ impl FleetEngine {
             // Retry at random grantors until one renews, or the checkout expires.
             checkout = loop {
                 if Instant::now() >= until {
+                    self.fleet.trace.record(format_args!("engine {} loses its call", self.number));
                     self.fleet.lock().lost_calls += 1;
                     return;
                 }
@@ -278,6 +279,10 @@ impl FleetEngine {
             usage: EngineUsage::default(),
         };
         let client = ClientId(self.number);
+        let (engine, process) = (self.number, self.grantor.as_ref()?.process);
+        self.fleet
+            .trace
+            .record(format_args!("engine {engine} renews at {process} after {age_ms} ms"));
         self.send_request(Some(receipt), async |grantor| {
             grantor.renew(client, vec![Ok(renewal)]).await.ok()
         })

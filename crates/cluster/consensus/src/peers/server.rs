@@ -275,7 +275,10 @@ impl RaftRpc for RaftService {
         request: Request<RaftRequest>,
     ) -> Result<Response<RaftResponse>, Status> {
         let vote_request: WireVoteRequest = self.accept_request(request)?;
-        let result = self.raft.pre_vote(vote_request.into_request(None)).await;
+        let mut result = self.raft.pre_vote(vote_request.into_request(None)).await;
+        if let Ok(response) = &mut result {
+            response.vote_granted = response.vote_granted && self.pacer.admit_pre_vote();
+        }
         encode_response::<WireVoteResponse, _, _>(result)
     }
 
