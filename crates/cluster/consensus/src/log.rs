@@ -24,7 +24,7 @@ use crate::types::{Entry, LogId, TypeConfig, Vote};
 
 /// The maximum size of the entries in one AppendEntries. Only a single entry may be larger. This is
 /// far below the message size limit, so that a lost message can be resent quickly.
-const READ_BYTES_MAX: usize = 1 << 20;
+pub(crate) const READ_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Clone, Debug)]
 pub(crate) struct LogAdapter {

@@ -29,9 +29,10 @@ use tonic::codegen::Bytes;
 use super::convert::transfer_response_from_wire;
 use super::health::{PeerHealthTracker, RaftRpcKind};
 use super::message::{self, HasRaftTerms};
+use super::pipeline::{AppendOutcome, PendingAppend, pipeline_appends};
 use super::quorum::QuorumMonitor;
 use super::redirects::Redirects;
-use super::rpc::{self, AppendOutcome, PendingAppend, RaftRpcCall, RpcError, has_peer_responded};
+use super::rpc::{self, RaftRpcCall, RpcError, has_peer_responded};
 use super::{
     MESSAGE_BYTES_MAX, PeerAuthenticator, PeerChannelError, PeerChannelFactory, PeerGrpcChannel,
     SNAPSHOT_CHUNK_BYTES,
@@ -273,11 +274,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        let appends = requests.enumerate().map(move |(position, request)| {
-            let may_overtake = position > 0;
-            PendingAppend::new(self.prepare_append(&option)?, request, may_overtake)
-        });
-        Box::pin(std::future::ready(Ok(rpc::pipeline_appends(appends))))
+        let appends = requests
+            .map(move |request| Ok(PendingAppend::new(self.prepare_append(&option)?, request)));
+        Box::pin(std::future::ready(Ok(pipeline_appends(appends))))
     }
 
     async fn vote(
@@ -378,6 +377,7 @@ fn split_snapshot(
 
 #[cfg(test)]
 mod tests {
+    use leasehold_ledger::command::Command;
     use leasehold_wire::internal::v1::raft_server::{Raft, RaftServer};
     use leasehold_wire::internal::v1::{RaftRequest, RaftResponse};
     use openraft::entry::RaftEntry;
@@ -392,7 +392,8 @@ mod tests {
     use super::super::authenticator::tests::member_authenticator;
     use super::super::connect_plaintext;
     use super::*;
-    use crate::types::{Entry, LogId};
+    use crate::log::READ_BYTES_MAX;
+    use crate::types::{CommandBatch, Entry, LogId};
 
     const HEARTBEAT: Duration = Duration::from_millis(50);
 
@@ -414,21 +415,46 @@ mod tests {
         assert!(matches!(late, Err(RPCError::Timeout(_))), "{late:?}");
     }
 
-    /// Here, a later entry overtakes the first one. The peer rejects it, and gets it again.
-    /// Regression: between distant sites, an entry took two round trips if the entry before it was
-    /// still unanswered.
+    /// Two entries overtake the first one. The peer rejects them, and gets them again in one append.
     #[tokio::test]
-    async fn appends_are_pipelined_and_a_reordered_one_is_resent() {
+    async fn appends_are_pipelined_and_reordered_ones_are_resent_together() {
+        let results = send_first_append_last([entry(0), entry(1), entry(2)]).await;
+        assert_eq!(results, [Some(log_id(0)), Some(log_id(2))]);
+    }
+
+    #[tokio::test]
+    async fn large_appends_are_resent_one_by_one() {
+        let large = |index| {
+            let command = Command::install_entitlement(vec![7; READ_BYTES_MAX / 2]);
+            AppendEntriesRequest {
+                entries: vec![Entry::new_normal(log_id(index), CommandBatch(vec![command]))],
+                ..entry(index)
+            }
+        };
+        let results = send_first_append_last([entry(0), large(1), large(2)]).await;
+        assert_eq!(results, [0, 1, 2].map(|index| Some(log_id(index))));
+    }
+
+    #[tokio::test]
+    async fn a_conflict_that_remains_after_a_resend_is_reported() {
+        let results = send_first_append_last([entry(0), entry(1), entry(5)]).await;
+        assert_eq!(results, [Some(log_id(0)), Some(log_id(1)), None]);
+    }
+
+    /// Returns how far the log matches after each response. `None`: a conflict.
+    async fn send_first_append_last(
+        appends: [AppendEntriesRequest<TypeConfig>; 3],
+    ) -> Vec<Option<LogId>> {
         let (accepted, _) = watch::channel(None);
-        let (rejected, _) = watch::channel(false);
+        let (rejected, _) = watch::channel(0);
         let mut client = client_with_mock_peer(move |request: AppendEntriesRequest<TypeConfig>| {
             let accepted = accepted.clone();
             let rejected = rejected.clone();
             async move {
                 if request.prev_log_id.is_none() {
-                    rejected.subscribe().wait_for(|rejected| *rejected).await.unwrap();
+                    rejected.subscribe().wait_for(|count| *count == 2).await.unwrap();
                 } else if *accepted.borrow() != request.prev_log_id {
-                    rejected.send_replace(true);
+                    rejected.send_modify(|count| *count += 1);
                     return message::WireAppendResponse::Conflict;
                 }
                 accepted.send_replace(request.entries.last().map(|entry| entry.log_id));
@@ -436,10 +462,9 @@ mod tests {
             }
         })
         .await;
-        let entries = stream::iter([entry(0), entry(1), entry(2)]);
-        let outcomes = client.stream_append(entries, RPCOption::new(HEARTBEAT)).await.unwrap();
-        let matched: Vec<_> = outcomes.map(|outcome| outcome.unwrap().unwrap()).collect().await;
-        assert_eq!(matched, [Some(log_id(0)), Some(log_id(1)), Some(log_id(2))]);
+        let outcomes =
+            client.stream_append(stream::iter(appends), RPCOption::new(HEARTBEAT)).await.unwrap();
+        outcomes.map(|outcome| outcome.unwrap().ok().flatten()).collect().await
     }
 
     #[tokio::test]

@@ -1,7 +1,7 @@
 //! The Raft transport: carries openraft's RPCs between nodes over gRPC. This file defines the
 //! channel type and the size limits that both ends share.
 //!
-//! * `client` and `rpc` send RPCs, and `server` receives them.
+//! * `client`, `pipeline` and `rpc` send RPCs, and `server` receives them.
 //! * `message` is the wire format, and `convert` translates it to and from openraft's types.
 //! * `authenticator` checks each message's cluster, sender and receiver, because an address may
 //!   have been reassigned to another node or another cluster.
@@ -12,6 +12,7 @@ mod client;
 mod convert;
 mod health;
 mod message;
+mod pipeline;
 mod quorum;
 mod redirects;
 mod rpc;

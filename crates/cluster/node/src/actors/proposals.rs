@@ -2,8 +2,9 @@
 //! that arrive meanwhile are batched into the next log entry. The leader's actors and services
 //! propose their commands for the ledger (the Raft state machine) through [`ProposalsHandle`].
 //!
-//! Commands that open and renew node leases have their own mailbox and entries, and one commit slot
-//! is reserved for them. So no lease expires because its renewal waits behind other commands.
+//! Commands that open and renew node leases have their own mailbox, entries and commit slots. So
+//! no lease expires because its renewal waits behind other commands. And on slow disks, where leases
+//! fill all their slots, the commands for running calls don't wait behind leases.
 
 use std::time::Duration;
 
@@ -22,14 +23,12 @@ const MAX_COMMANDS_PER_ENTRY: usize = 256;
 /// between nodes. An entry of this size is also quick to sync to disk, which matters because lease
 /// renewals may wait behind it. A larger proposal gets an entry of its own.
 const MAX_BYTES_PER_ENTRY: usize = 512 << 10;
-/// The maximum number of commits in flight. With only one, a proposal would often wait a round trip
-/// for the previous commit, which is slow between distant nodes. With many, nodes that are close
-/// together would only write smaller entries, with a disk sync for each.
-const MAX_COMMITS_IN_FLIGHT: usize = 4;
-/// Commands that don't concern leases may begin a commit only while fewer than this are in flight.
-/// So one slot is reserved for leases. But on slow disks, leases fill all slots. So one commit of
-/// other commands may always be in flight, even beyond [`MAX_COMMITS_IN_FLIGHT`].
-const MAX_BULK_IN_FLIGHT: usize = MAX_COMMITS_IN_FLIGHT - 1;
+/// The maximum number of commits in flight for leases. With only one, a proposal would often wait a
+/// round trip for the previous commit, which is slow between distant nodes. With many, nodes that
+/// are close together would only write smaller entries, with a disk sync for each.
+const MAX_LEASE_COMMITS: usize = 4;
+/// The same for all other commands. Their entries can be large, and leases follow them in the log.
+const MAX_BULK_COMMITS: usize = 3;
 /// Enough for a commit across sites on healthy disks, which takes a round trip and two syncs.
 const MIN_COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest wait for a commit that doesn't concern leases. It outlasts three syncs of 2 s, and
@@ -155,7 +154,7 @@ impl ProposalsTask {
         let mut in_flight = FuturesUnordered::new();
         let mut bulk_commits = 0_usize;
         loop {
-            let commits = in_flight.len();
+            let lease_commits = in_flight.len() - bulk_commits;
             // Once all callers have stopped, the mailboxes are closed, and this loop only waits for
             // `stop`.
             let (kind, batch) = tokio::select! {
@@ -167,10 +166,10 @@ impl ProposalsTask {
                     }
                     continue;
                 }
-                Some(first) = self.leases.next(), if commits < MAX_COMMITS_IN_FLIGHT => {
+                Some(first) = self.leases.next(), if lease_commits < MAX_LEASE_COMMITS => {
                     (ProposalKind::Lease, self.leases.collect_batch(first))
                 }
-                Some(first) = self.bulk.next(), if commits < MAX_BULK_IN_FLIGHT || bulk_commits == 0 => {
+                Some(first) = self.bulk.next(), if bulk_commits < MAX_BULK_COMMITS => {
                     bulk_commits += 1;
                     (ProposalKind::Bulk, self.bulk.collect_batch(first))
                 }

@@ -136,6 +136,20 @@ async fn syncs_of_one_second_lose_no_call_while_the_leader_restarts() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes 100 seconds: make slow T=service"]
+async fn syncs_of_one_second_lose_no_call_if_the_leader_is_killed_and_restarts() {
+    let mut scene = ServiceScene::start(NetworkMode::Direct).await;
+    let leader = scene.cluster.leader(1).await;
+    scene.delay_all_syncs(Duration::from_secs(1));
+    scene.cluster.kill_9(leader);
+    scene.cluster.start_node(leader);
+    sleep_for(SLOW_DISK_TIME).await;
+    scene.delay_all_syncs(Duration::ZERO);
+    let row = scene.measure("syncs take 1 s, and the leader is killed and restarts").await;
+    assert_eq!(row.calls_lost, 0, "{row}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes 100 seconds: make slow T=service"]
 async fn syncs_of_two_seconds_lose_no_call() {
     let mut scene = ServiceScene::start(NetworkMode::Direct).await;
     scene.delay_all_syncs(Duration::from_secs(2));
