@@ -6,8 +6,8 @@
 //! for one more election timeout after each election that has failed.
 //!
 //! A node that grants a pre-vote or votes also *yields* to that election for two syncs: it pauses, and
-//! grants no pre-vote. A candidate is silent while it syncs its own vote, so a second one in the same
-//! term could depose the first just after that has won.
+//! grants no pre-vote to a rival. A candidate is silent while it syncs its own vote, so a rival in the
+//! same term could depose it just after it has won.
 //!
 //! Every election that a timeout starts begins with a pre-vote, and `peers/client.rs` sends none
 //! during a pause. The node still votes for others. With fast disks, the first pause ends long
@@ -33,6 +33,8 @@ struct PacerState {
     failed_elections: u32,
     /// Set if this node has yielded since it last had a leader.
     yields_until: Option<Instant>,
+    /// The candidate that got the first pre-vote.
+    first_candidate: Option<u64>,
     /// How long the last append took to reach this node's disk.
     append_latency: Duration,
     /// How long this leader's last commit took, which shows how fast its followers' disks are.
@@ -71,12 +73,15 @@ impl ElectionPacer {
 
     /// Whether a pre-vote may be granted. After the first, this node yields for as long as its own
     /// disk would take for a vote. It does so only once, because a candidate that reaches no quorum
-    /// asks again and again.
-    pub(crate) fn admit_pre_vote(&self) -> bool {
+    /// asks again and again. A rival with a longer log than this node's may be the only one that can win.
+    pub(crate) fn admit_pre_vote(&self, candidate: u64, has_longer_log: bool) -> bool {
         let mut state = self.lock();
         if let Some(until) = state.yields_until {
-            return until <= Instant::now();
+            return has_longer_log
+                || state.first_candidate == Some(candidate)
+                || until <= Instant::now();
         }
+        state.first_candidate = Some(candidate);
         let latency = state.append_latency;
         state.yield_for_a_vote(latency);
         true
@@ -143,11 +148,13 @@ mod tests {
         let second = Duration::from_secs(1);
         let pacer = ElectionPacer::new(second);
         pacer.record_append(second);
-        assert!(pacer.admit_pre_vote());
-        assert!(pacer.is_paused() && !pacer.admit_pre_vote());
+        let admits = |candidate| pacer.admit_pre_vote(candidate, false);
+        assert_eq!([2, 3, 2].map(admits), [true, false, true]);
+        assert!(pacer.is_paused());
+        assert!(pacer.admit_pre_vote(3, true), "it has a longer log");
         tokio::time::advance(2 * second).await;
-        assert!(pacer.admit_pre_vote() && pacer.admit_pre_vote() && !pacer.is_paused());
+        assert!(admits(2) && admits(3) && !pacer.is_paused());
         pacer.pause_after_vote(1, second);
-        assert!(!pacer.admit_pre_vote());
+        assert!(!admits(3));
     }
 }

@@ -441,6 +441,26 @@ mod tests {
         assert_eq!(results, [Some(log_id(0)), Some(log_id(1)), None]);
     }
 
+    #[tokio::test]
+    async fn a_rejected_append_without_entries_is_not_resent_if_a_later_one_succeeds() {
+        let requests = Arc::new(Mutex::new(0));
+        let counter = requests.clone();
+        let mut client = client_with_mock_peer(move |request| {
+            *counter.lock().unwrap() += 1;
+            std::future::ready(match request.entries[..] {
+                [] => message::WireAppendResponse::Conflict,
+                _ => message::WireAppendResponse::Success,
+            })
+        })
+        .await;
+        let commit = AppendEntriesRequest { entries: vec![], ..entry(1) };
+        let appends = stream::iter([entry(0), commit, entry(1)]);
+        let outcomes = client.stream_append(appends, RPCOption::new(HEARTBEAT)).await.unwrap();
+        let matched: Vec<_> = outcomes.map(|outcome| outcome.unwrap().unwrap()).collect().await;
+        assert_eq!(matched, [Some(log_id(0)), Some(log_id(1))]);
+        assert_eq!(*requests.lock().unwrap(), 3);
+    }
+
     /// Returns how far the log matches after each response. `None`: a conflict.
     async fn send_first_append_last(
         appends: [AppendEntriesRequest<TypeConfig>; 3],

@@ -77,10 +77,10 @@ pub(super) fn pipeline_appends<'s>(
 impl AppendPipeline<'_> {
     /// `None`: the input has ended, and all appends are answered.
     async fn next_result(&mut self) -> Result<Option<AppendResult<TypeConfig>>, RpcError> {
-        while let Some(completed) = self.next_completed().await.transpose()? {
+        while let Some(mut completed) = self.next_completed().await.transpose()? {
             if completed.may_have_overtaken && completed.response == WireAppendResponse::Conflict {
-                self.queue_resends(completed).await?;
-                continue;
+                let Some(later) = self.queue_resends(completed).await? else { continue };
+                completed = later;
             }
             let CompletedAppend { append, response, .. } = completed;
             let result = response.into_result(append.prev_log_id, append.last_log_id);
@@ -114,10 +114,20 @@ impl AppendPipeline<'_> {
 
     /// Merges a rejected append and all later ones into as few as possible. It awaits their
     /// responses, because a canceled RPC would count against the peer's health.
-    async fn queue_resends(&mut self, rejected: CompletedAppend) -> Result<(), RpcError> {
+    ///
+    /// If a later append has no conflict, the rejected ones had no new entries, and need no resend.
+    /// That append is returned.
+    async fn queue_resends(
+        &mut self,
+        rejected: CompletedAppend,
+    ) -> Result<Option<CompletedAppend>, RpcError> {
         let mut merged = rejected.append;
         let mut merged_bytes = rejected.sent_bytes;
         while let Some(next) = self.in_flight.next().await.transpose()? {
+            if next.response != WireAppendResponse::Conflict {
+                self.resends.clear();
+                return Ok(Some(next));
+            }
             merged_bytes += next.sent_bytes;
             if merged_bytes <= READ_BYTES_MAX && merged.is_continued_by(&next.append) {
                 merged.extend(next.append);
@@ -127,7 +137,7 @@ impl AppendPipeline<'_> {
             }
         }
         self.resends.push_back(merged);
-        Ok(())
+        Ok(None)
     }
 }
 

@@ -275,9 +275,14 @@ impl RaftRpc for RaftService {
         request: Request<RaftRequest>,
     ) -> Result<Response<RaftResponse>, Status> {
         let vote_request: WireVoteRequest = self.accept_request(request)?;
-        let mut result = self.raft.pre_vote(vote_request.into_request(None)).await;
-        if let Ok(response) = &mut result {
-            response.vote_granted = response.vote_granted && self.pacer.admit_pre_vote();
+        let request = vote_request.into_request(None);
+        let (candidate, last_log_id) = (request.vote.leader_id.node_id, request.last_log_id);
+        let mut result = self.raft.pre_vote(request).await;
+        if let Ok(response) = &mut result
+            && response.vote_granted
+        {
+            let has_longer_log = last_log_id > response.last_log_id;
+            response.vote_granted = self.pacer.admit_pre_vote(candidate, has_longer_log);
         }
         encode_response::<WireVoteResponse, _, _>(result)
     }

@@ -14,12 +14,14 @@ use crate::calls::checkout_moves::{CheckoutMove, MovePhase, SourceNode};
 use crate::calls::incoming_moves::RETRY_MEMORY_MS;
 
 impl Grantor {
-    /// Keeps a move that has timed out, if it has only waited for the next operation.
+    /// Keeps a move that has timed out, if it has only waited for the next operation. The source node's
+    /// lease must have ended. Otherwise the call could end there, and its units go to another call.
     pub(crate) fn keep_unsent_reclaim(&mut self, timed_out: CheckoutMove) {
         let id = timed_out.receipt.checkout;
         let is_running = timed_out.checkin.is_none() && !timed_out.has_call_ended;
         if timed_out.phase == MovePhase::ReclaimPending
             && is_running
+            && !self.moves.may_have_live_lease(SourceNode::from_receipt(&timed_out.receipt))
             && !timed_out.is_partly_here
             && !self.moves.receipts_without_age.contains(id)
             && self.moves.unsent.len() < ACTIONS_PER_OPERATION_MAX
@@ -38,7 +40,6 @@ impl Grantor {
         let may_help = |timed_out: &&CheckoutMove| {
             now < timed_out.expires_at.min(timed_out.response_deadline + RETRY_MEMORY_MS)
                 && self.checkouts.get(timed_out.receipt.checkout).is_none()
-                && !self.moves.may_have_live_lease(SourceNode::from_receipt(&timed_out.receipt))
         };
         unsent.values().filter(may_help).take(limit).map(CheckoutMove::reclaim_action).collect()
     }

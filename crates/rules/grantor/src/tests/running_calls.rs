@@ -122,12 +122,15 @@ fn late_units_stay_with_their_call() {
     assert_eq!(fixture.grantor.status().running, 1, "the engine may have renewed at another node");
 }
 
-/// A dead node had all units. The renewal of its call times out behind a new caller's operation.
-fn renew_behind_a_slow_commit() -> (GrantorFixture, Vec<u8>) {
+/// Node 2 has all units. The renewal of its call times out behind a new caller's operation.
+fn renew_behind_a_slow_commit(has_lease_ended: bool) -> (GrantorFixture, Vec<u8>) {
     let mut fixture = GrantorFixture::with_lease(vec![production_set("all", &[("cpa", 1)])]);
     let allocation = fixture.draw_at(2, FIRST_POOL, 1);
     let epoch = newest_epoch(&fixture.replica.ledger, 2);
-    fixture.freeze(2);
+    if has_lease_ended {
+        fixture.freeze(2);
+    }
+    fixture.advance(fixture.timings().heartbeat_ms);
     let line = ReceiptLine { pool: FIRST_POOL, allocation, units: Units::from(1) };
     let receipt = make_receipt(2, epoch, 1, &[line]);
     fixture.is_connected = false;
@@ -140,7 +143,7 @@ fn renew_behind_a_slow_commit() -> (GrantorFixture, Vec<u8>) {
 
 #[test]
 fn an_operation_that_leaves_between_two_attempts_of_an_engine_reclaims_its_call() {
-    let (mut fixture, receipt) = renew_behind_a_slow_commit();
+    let (mut fixture, receipt) = renew_behind_a_slow_commit(true);
     fixture.is_connected = true;
     fixture.advance(2_000);
     fixture.is_connected = false;
@@ -151,7 +154,7 @@ fn an_operation_that_leaves_between_two_attempts_of_an_engine_reclaims_its_call(
 #[test]
 fn a_call_is_not_reclaimed_if_its_engine_has_checked_in_or_stays_away() {
     for has_checked_in in [true, false] {
-        let (mut fixture, receipt) = renew_behind_a_slow_commit();
+        let (mut fixture, receipt) = renew_behind_a_slow_commit(true);
         if has_checked_in {
             fixture.checkin(&receipt);
         } else {
@@ -161,6 +164,15 @@ fn a_call_is_not_reclaimed_if_its_engine_has_checked_in_or_stays_away() {
         fixture.advance(4_000);
         assert_eq!(fixture.grantor.status().counters.reclaimed, 0, "{has_checked_in}");
     }
+}
+
+#[test]
+fn a_call_is_not_reclaimed_if_it_may_have_ended_at_its_node_since_its_last_attempt() {
+    let (mut fixture, _) = renew_behind_a_slow_commit(false);
+    fixture.freeze(2);
+    fixture.is_connected = true;
+    fixture.advance(4_000);
+    assert_eq!(fixture.grantor.status().counters.reclaimed, 0);
 }
 
 /// Running calls are ahead of new requests in the queue. Regression: a running call needed free
