@@ -41,6 +41,17 @@ struct PacerState {
     commit_latency: Duration,
 }
 
+/// A request for a pre-vote that Raft would grant.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PreVote {
+    pub(crate) candidate: u64,
+    pub(crate) last_entry_term: u64,
+    /// Whether the candidate's log is ahead of this node's.
+    pub(crate) has_longer_log: bool,
+    pub(crate) voters: usize,
+}
+
+const MAX_VOTERS_WITH_A_QUORUM_OF_TWO: usize = 3;
 /// Enough for two syncs of 2 s. After a longer pause, the default lease would end before the next
 /// election does.
 const MAX_PAUSE: Duration = Duration::from_secs(5);
@@ -73,15 +84,21 @@ impl ElectionPacer {
 
     /// Whether a pre-vote may be granted. After the first, this node yields for as long as its own
     /// disk would take for a vote. It does so only once, because a candidate that reaches no quorum
-    /// asks again and again. A rival with a longer log than this node's may be the only one that can win.
-    pub(crate) fn admit_pre_vote(&self, candidate: u64, has_longer_log: bool) -> bool {
+    /// asks again and again.
+    pub(crate) fn admit_pre_vote(&self, request: PreVote) -> bool {
         let mut state = self.lock();
         if let Some(until) = state.yields_until {
-            return has_longer_log
-                || state.first_candidate == Some(candidate)
+            let is_urgent = match state.election_term {
+                // An entry of that term shows that its election is over.
+                Some(term) => request.last_entry_term >= term,
+                // The first candidate may lack a quorum without this rival, which has rejected it.
+                None => request.has_longer_log && request.voters > MAX_VOTERS_WITH_A_QUORUM_OF_TWO,
+            };
+            return is_urgent
+                || state.first_candidate == Some(request.candidate)
                 || until <= Instant::now();
         }
-        state.first_candidate = Some(candidate);
+        state.first_candidate = Some(request.candidate);
         let latency = state.append_latency;
         state.yield_for_a_vote(latency);
         true
@@ -148,13 +165,17 @@ mod tests {
         let second = Duration::from_secs(1);
         let pacer = ElectionPacer::new(second);
         pacer.record_append(second);
-        let admits = |candidate| pacer.admit_pre_vote(candidate, false);
-        assert_eq!([2, 3, 2].map(admits), [true, false, true]);
+        let admits = |request| pacer.admit_pre_vote(request);
+        let first = PreVote { candidate: 2, last_entry_term: 1, has_longer_log: false, voters: 3 };
+        let rival = PreVote { candidate: 3, has_longer_log: true, ..first };
+        assert_eq!([first, rival, first].map(admits), [true, false, true]);
         assert!(pacer.is_paused());
-        assert!(pacer.admit_pre_vote(3, true), "it has a longer log");
+        assert!(admits(PreVote { voters: 5, ..rival }));
+
         tokio::time::advance(2 * second).await;
-        assert!(admits(2) && admits(3) && !pacer.is_paused());
-        pacer.pause_after_vote(1, second);
-        assert!(!admits(3));
+        assert!(admits(first) && admits(rival) && !pacer.is_paused());
+
+        pacer.pause_after_vote(2, second);
+        assert_eq!([rival, PreVote { last_entry_term: 2, ..rival }].map(admits), [false, true]);
     }
 }

@@ -55,7 +55,7 @@ fn wrong_commands_grant_no_unit_twice_and_end_no_quorum() {
 /// The first twelve seeds have each scene twice. In the others, two nodes want to lead at once.
 #[test]
 fn no_call_is_lost_if_disks_are_slow_hang_or_fail() {
-    for seed in (0..12).chain([115, 343, 505]) {
+    for seed in (0..12).chain([115, 505, 937]) {
         run_disks(seed, None, false).unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
     }
 }

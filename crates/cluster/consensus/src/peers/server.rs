@@ -37,7 +37,7 @@ use super::{
     MESSAGE_BYTES_MAX, PeerAuthenticator, PeerCertificate, PeerNetwork, ReceiverRole, sender_id,
 };
 use crate::codec;
-use crate::pacer::ElectionPacer;
+use crate::pacer::{ElectionPacer, PreVote};
 use crate::state_machine::LedgerStateMachine;
 use crate::status::read_raft_state;
 use crate::types::{LogId, Raft, Snapshot, TypeConfig, Vote};
@@ -281,8 +281,13 @@ impl RaftRpc for RaftService {
         if let Ok(response) = &mut result
             && response.vote_granted
         {
-            let has_longer_log = last_log_id > response.last_log_id;
-            response.vote_granted = self.pacer.admit_pre_vote(candidate, has_longer_log);
+            let voters = self.raft.metrics().borrow_watched().membership_config.voter_ids().count();
+            response.vote_granted = self.pacer.admit_pre_vote(PreVote {
+                candidate,
+                last_entry_term: last_log_id.map_or(0, |id| id.committed_leader_id().term),
+                has_longer_log: last_log_id > response.last_log_id,
+                voters,
+            });
         }
         encode_response::<WireVoteResponse, _, _>(result)
     }
