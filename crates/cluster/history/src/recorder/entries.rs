@@ -12,8 +12,9 @@ use crate::ClusterRoster;
 use crate::recorder::double_grants::{GRANT_TIME_PRECISION_MS, LoggedGrant};
 use crate::recorder::feed::FeedEntry;
 
-/// Within this time after a grant, a node notices that the engine has ended its hedged request.
-const HANG_UP_MS: u64 = 1_500;
+/// Within this time after a grant, a node notices that the engine has ended its hedged request. By
+/// default, the SDK first gives that node 2 s to answer.
+const HANG_UP_MS: u64 = 3_500;
 
 impl HistoryRecorder {
     pub(super) fn apply(

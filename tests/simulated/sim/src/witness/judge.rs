@@ -23,6 +23,8 @@ const OUTAGE_PRECISION_MS: u64 = 4_000;
 const MAX_PAUSE_WITH_SERVICE_MS: u64 = 17_000;
 /// A node stops counting a license 1 % of its lifetime before the engine stops using it.
 const HOLDING_PRECISION_MS: u64 = 320;
+/// Only the first renewal, and the next poll, show which of two grants an engine uses.
+const STRANDED_GRANT_MS: u64 = 13_000;
 
 pub(super) struct Judge<'a> {
     pub(super) truth: &'a Testimony,
@@ -64,10 +66,13 @@ impl Judge<'_> {
         let (_, are_losses_exact) = self.check_count(span_ms, CallFailure::LostLicense)?;
         self.counts.count("minutes");
         let must_be_known = scene.kind.is_fully_observable() || span_ms.end == scene.span_ms.end;
-        for (number, is_known) in [
-            ("use", is_use_known),
-            (name(CallFailure::Denied), are_callers_exact),
-            (name(CallFailure::LostLicense), are_losses_exact),
+        let is_use_hidden =
+            self.truth.has_stranded_grant(&(span_ms.start - STRANDED_GRANT_MS..span_ms.end));
+        self.counts.add("minutes with a stranded grant", is_use_hidden.into());
+        for (number, is_known, must_be_known) in [
+            ("use", is_use_known, must_be_known && !is_use_hidden),
+            (name(CallFailure::Denied), are_callers_exact, must_be_known),
+            (name(CallFailure::LostLicense), are_losses_exact, must_be_known),
         ] {
             if must_be_known && !is_known {
                 return Err(format!("marked as unknown without a cause: {number}"));

@@ -12,6 +12,8 @@ pub(super) struct Testimony {
     pub(super) failures: Vec<FailedCall>,
     /// When a node granted a checkout, or denied it only because no unit was free.
     pub(super) served_at_ms: Vec<u64>,
+    /// When an engine got a grant while its requests to some node were lost.
+    pub(super) grants_during_cuts: Vec<(EngineIndex, u64)>,
 }
 
 #[derive(Clone, Debug)]
@@ -97,6 +99,15 @@ impl Testimony {
         let must = calls.clone().filter(|call| covers(span_ms, &call.countable_ms));
         let may = calls.filter(|call| overlaps(span_ms, &call.countable_ms));
         must.count() as u64..=may.count() as u64
+    }
+
+    /// Whether an engine got a second grant for a hedged request, and could not return it at once.
+    pub(super) fn has_stranded_grant(&self, span_ms: &Range<u64>) -> bool {
+        let mut grants =
+            self.grants_during_cuts.iter().filter(|(_, at_ms)| span_ms.contains(at_ms));
+        grants.any(|grant| {
+            self.licenses.iter().all(|license| (license.engine, license.granted_ms) != *grant)
+        })
     }
 
     /// The times in which no caller was served.

@@ -126,11 +126,7 @@ impl WitnessWorld {
         {
             match event {
                 DriverEvent::Timer(timer) => self.on_timer(timer),
-                DriverEvent::RpcCompleted(engine, rpc) => {
-                    if self.engines[engine].is_some() && shows_service(&rpc) {
-                        self.testimony.served_at_ms.push(self.cluster.now_ms);
-                    }
-                }
+                DriverEvent::RpcCompleted(engine, rpc) => self.note_answers(engine, &rpc),
                 DriverEvent::Call(engine, key, news) => self.on_news(engine, key, news),
             }
         }
@@ -237,6 +233,25 @@ impl WitnessWorld {
         self.cluster.crash_engine(engine);
     }
 
+    fn note_answers(&mut self, engine: EngineIndex, rpc: &CompletedRpc) {
+        let (Some(_), Ok(RpcAnswers::Checkout(items))) = (&self.engines[engine], &rpc.result)
+        else {
+            return;
+        };
+        let answers = || items.iter().filter_map(|item| item.answer.as_ref());
+        let is_granted =
+            answers().any(|answer| matches!(answer, checkout_answer::Answer::Granted(_)));
+        let is_exhausted = answers().any(|answer| {
+            matches!(answer, checkout_answer::Answer::Denied(denied) if denied.reason() == v1::Reason::Exhausted)
+        });
+        if is_granted || is_exhausted {
+            self.testimony.served_at_ms.push(self.cluster.now_ms);
+        }
+        if is_granted && self.cluster.driver.cut_links.iter().any(|(from, _)| *from == engine) {
+            self.testimony.grants_during_cuts.push((engine, self.cluster.now_ms));
+        }
+    }
+
     fn on_news(&mut self, engine: EngineIndex, key: CheckoutKey, news: CallNews) {
         let Some(mut state) = self.engines[engine].take() else { return };
         let next =
@@ -313,12 +328,4 @@ impl WitnessWorld {
     fn disturbed_scene(&self) -> Option<&Scene> {
         self.scenes.iter().find(|scene| scene.disturbance_ms.contains(&self.cluster.now_ms))
     }
-}
-
-fn shows_service(rpc: &CompletedRpc) -> bool {
-    let Ok(RpcAnswers::Checkout(answers)) = &rpc.result else { return false };
-    answers.iter().filter_map(|item| item.answer.as_ref()).any(|answer| match answer {
-        checkout_answer::Answer::Granted(_) => true,
-        checkout_answer::Answer::Denied(denied) => denied.reason() == v1::Reason::Exhausted,
-    })
 }

@@ -14,6 +14,12 @@ fn each_number_agrees_with_what_engines_saw_or_is_marked_as_unknown() {
     }
 }
 
+/// A request waits at two nodes. One grants it, and the SDK hangs up on the other 2 s later.
+#[test]
+fn a_call_stays_listed_when_its_hedged_request_is_aborted() {
+    assert_eq!(run(97, None).violation, None);
+}
+
 #[test]
 fn the_judge_notices_each_wrong_way_to_count() {
     for (mutation, finding) in [
