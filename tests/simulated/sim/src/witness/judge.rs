@@ -66,13 +66,13 @@ impl Judge<'_> {
         let (_, are_losses_exact) = self.check_count(span_ms, CallFailure::LostLicense)?;
         self.counts.count("minutes");
         let must_be_known = scene.kind.is_fully_observable() || span_ms.end == scene.span_ms.end;
-        let is_use_hidden =
+        let is_a_call_hidden =
             self.truth.has_stranded_grant(&(span_ms.start - STRANDED_GRANT_MS..span_ms.end));
-        self.counts.add("minutes with a stranded grant", is_use_hidden.into());
+        self.counts.add("minutes with a stranded grant", is_a_call_hidden.into());
         for (number, is_known, must_be_known) in [
-            ("use", is_use_known, must_be_known && !is_use_hidden),
+            ("use", is_use_known, must_be_known && !is_a_call_hidden),
             (name(CallFailure::Denied), are_callers_exact, must_be_known),
-            (name(CallFailure::LostLicense), are_losses_exact, must_be_known),
+            (name(CallFailure::LostLicense), are_losses_exact, must_be_known && !is_a_call_hidden),
         ] {
             if must_be_known && !is_known {
                 return Err(format!("marked as unknown without a cause: {number}"));
