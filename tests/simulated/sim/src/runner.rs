@@ -25,6 +25,8 @@ use crate::world::SimWorld;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct SeedReport {
     pub seed: u64,
+    /// The option that selects the seed's simulation, unless `--seed` replays it.
+    pub option: Option<&'static str>,
     /// The first broken rule, if any.
     pub violation: Option<String>,
     pub event_counts: EventCounts,
@@ -60,11 +62,14 @@ impl SeedReport {
     /// The broken rule, the version, and the command that replays the seed.
     #[must_use]
     pub fn describe_failure(&self) -> String {
-        let SeedReport { seed, violation, .. } = self;
+        let SeedReport { seed, option, violation, .. } = self;
         let violation = violation.as_deref().unwrap_or_default();
+        let arguments = match option {
+            Some(option) => format!("{option} {seed}..{}", seed + 1),
+            None => format!("--seed {seed} --trace"),
+        };
         format!(
-            "seed {seed} at {}: {violation}\n  replay: cargo run -p leasehold-sim -- --seed {seed} \
-             --trace",
+            "seed {seed} at {}: {violation}\n  replay: cargo run -p leasehold-sim -- {arguments}",
             revision()
         )
     }
@@ -131,6 +136,7 @@ fn run_world(seed: u64, mutation: Option<Mutation>, is_traced: bool) -> SeedRepo
     }
     SeedReport {
         seed,
+        option: None,
         violation: world.violation,
         event_counts: world.event_counts,
         lost_calls: world.lost_calls.into_iter().map(|loss| loss.description).collect(),

@@ -46,10 +46,8 @@ pub(crate) fn run(seed: u64, mutation: Option<Mutation>) -> SeedReport {
         case.count(&records, &mut event_counts);
         case.judge(&records)
     });
-    let violation = verdict.err().map(|finding| {
-        format!("{SERVICE_PREFIX}{finding} (`leasehold-sim --service {seed}..{}`)", seed + 1)
-    });
+    let violation = verdict.err().map(|finding| format!("{SERVICE_PREFIX}{finding}"));
     let violation = violation
         .filter(|violation| mutation.is_none_or(|mutation| mutation.is_detected_by(violation)));
-    SeedReport { seed, violation, event_counts, ..SeedReport::default() }
+    SeedReport { seed, option: Some("--service"), violation, event_counts, ..SeedReport::default() }
 }

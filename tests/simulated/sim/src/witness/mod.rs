@@ -55,10 +55,7 @@ pub enum CountingMutation {
 #[must_use]
 pub fn run(seed: u64, mutation: Option<CountingMutation>) -> SeedReport {
     let (violation, event_counts) = WitnessWorld::new(seed, mutation).run();
-    let violation = violation.map(|description| {
-        format!("{description} (`leasehold-sim --witness {seed}..{}`)", seed + 1)
-    });
-    SeedReport { seed, violation, event_counts, ..SeedReport::default() }
+    SeedReport { seed, option: Some("--witness"), violation, event_counts, ..SeedReport::default() }
 }
 
 /// Runs a range of seeds on all cores.

@@ -1,6 +1,7 @@
 //! Short runs of the service simulation, which counts the callers that a fault costs. See
 //! `leasehold_sim::service`.
 
+use leasehold_sim::SeedReport;
 use leasehold_sim::service::{CASES, missed_goals, run_many};
 
 #[test]
@@ -8,6 +9,6 @@ fn faults_cost_no_more_callers_than_their_goals_allow() {
     // Each case hits each of the three nodes.
     let summary = run_many(0..3 * CASES, &|_, _| {});
     let mut failures = missed_goals(&summary);
-    failures.extend(summary.failures.into_iter().filter_map(|report| report.violation));
+    failures.extend(summary.failures.iter().map(SeedReport::describe_failure));
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }

@@ -1,13 +1,13 @@
 //! Short runs of the witness simulation, which compares the cluster's numbers with what engines saw.
 //! See `leasehold_sim::witness`.
 
+use leasehold_sim::SeedReport;
 use leasehold_sim::witness::{CountingMutation, FIRST_BURST_SEED, SCENE_KINDS, run, run_many};
 
 #[test]
 fn each_number_agrees_with_what_engines_saw_or_is_marked_as_unknown() {
     let summary = run_many(0..2 * SCENE_KINDS, &|_, _| {});
-    let failures: Vec<_> =
-        summary.failures.into_iter().filter_map(|report| report.violation).collect();
+    let failures: Vec<_> = summary.failures.iter().map(SeedReport::describe_failure).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
     for kind in ["callers who went without, exact: true", "lost calls, exact: true", "outages"] {
         assert!(summary.event_counts.get(kind) > 0, "`{kind}` did not occur");
@@ -45,6 +45,6 @@ fn the_judge_notices_each_wrong_way_to_count() {
 #[test]
 fn a_burst_set_bills_what_engines_use_above_the_bought_units() {
     let summary = run_many(FIRST_BURST_SEED..FIRST_BURST_SEED + SCENE_KINDS, &|_, _| {});
-    assert_eq!(summary.failures.into_iter().find_map(|report| report.violation), None);
+    assert_eq!(summary.failures.first().map(SeedReport::describe_failure), None);
     assert!(summary.event_counts.get("burst in Rush: billed") > 0);
 }
