@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leasehold_consensus::{Consensus, InitializeError, Peer};
+use leasehold_ledger::MEMBER_RECORDS_LEVEL;
 use leasehold_ledger::command::{
     BootstrapConfig, Command, CommandOutcome, CommandRefusal, OperatorOrder,
 };
@@ -20,7 +21,7 @@ use leasehold_storage::{MembershipState, MembershipStore, OpenError};
 use tokio::sync::Mutex;
 
 use crate::actors::proposals::ProposalsHandle;
-use crate::membership::{initial_members, with_order};
+use crate::membership::{configuration_command, initial_members, with_order};
 use crate::random::random;
 
 /// How long to wait until this node leads its new cluster. A single node elects itself within an
@@ -127,9 +128,12 @@ impl Bootstrapper {
         let Peer { site, name, .. } = self.peer.clone();
         let admit = Command::Admit { node: self.node, site, name };
         let commands = [Command::Bootstrap(config), admit];
-        let commands = commands.map(|command| with_order(order.clone(), command)).to_vec();
+        let mut commands = commands.map(|command| with_order(order.clone(), command)).to_vec();
+        if level >= MEMBER_RECORDS_LEVEL {
+            commands.push(configuration_command(self.node, &self.peer));
+        }
         let outcomes = self.proposals.propose(commands).await.map_err(bootstrap_failed)?;
-        // The outcome of `Bootstrap` is enough. Both commands are in one log entry, and the ledger
+        // The outcome of `Bootstrap` is enough. All commands are in one log entry, and the ledger
         // refuses the admission only if an earlier attempt has admitted this node already.
         match outcomes.into_iter().next() {
             Some(CommandOutcome::Done) => Ok(()),

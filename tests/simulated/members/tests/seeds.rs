@@ -43,10 +43,11 @@ fn a_list_of_members_gives_one_cluster_whichever_disks_are_lost() {
     }
 }
 
-/// The first five seeds have each situation once.
+/// The first five seeds have each situation once. In seed 139, the backup is from just after a join,
+/// and only that node can make the restored one stop.
 #[test]
 fn wrong_commands_grant_no_unit_twice_and_end_no_quorum() {
-    for seed in 0..5 {
+    for seed in (0..5).chain([139]) {
         run_wrong_commands(seed, None, false)
             .unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
     }

@@ -19,10 +19,13 @@ use leasehold_ledger::command::{
     Command, CommandOutcome, CommandRefusal, MemberChange, OperatorOrder,
 };
 use leasehold_ledger::id::{Address, Generation, NodeId};
-use leasehold_ledger::{HolderStep, Ledger, SupportedLevels};
+use leasehold_ledger::{HolderStep, Ledger, MEMBER_RECORDS_LEVEL, SupportedLevels};
 use tokio::time::Instant;
 
-use super::{Membership, MembershipChange, MembershipError, refused, unavailable, with_order};
+use super::{
+    Membership, MembershipChange, MembershipError, configuration_command, refused, unavailable,
+    with_order,
+};
 
 /// A learner that lags by at most this many entries has caught up. A busy cluster writes as many in
 /// less than a second.
@@ -75,9 +78,7 @@ impl Membership {
             self.remove_predecessor(node, &peer, listed_members).await?;
         }
         if admission == AdmissionProgress::New {
-            let Peer { site, name, .. } = peer.clone();
-            let admitted =
-                self.commit(with_order(order, Command::Admit { node, site, name })).await;
+            let admitted = self.commit_admission(node, &peer, order).await;
             // The ledger refuses the command if an earlier request, whose answer was lost, has
             // admitted the node already. That is no error.
             if self.consensus.check_joining_node(node, &peer) != Ok(AdmissionProgress::Started) {
@@ -90,6 +91,25 @@ impl Membership {
         self.require_level_supported(node, levels)?;
         with_change_timeout(self.consensus.add_learner(node, peer)).await?;
         Ok(generation)
+    }
+
+    /// The node's address goes into the same entry. So each backup or recovery that knows the node
+    /// can ask whether it still runs.
+    async fn commit_admission(
+        &self,
+        node: NodeId,
+        peer: &Peer,
+        order: OperatorOrder,
+    ) -> Result<(), MembershipError> {
+        let Peer { site, name, .. } = peer.clone();
+        let mut commands = vec![with_order(order, Command::Admit { node, site, name })];
+        let (level, is_id_free) = self
+            .consensus
+            .read(|replica| (replica.ledger.level(), replica.ledger.node(node).is_none()));
+        if level >= MEMBER_RECORDS_LEVEL && is_id_free {
+            commands.push(configuration_command(node, peer));
+        }
+        self.commit_together(commands).await
     }
 
     /// Rejects a node whose version does not support the cluster's format level (the version of its
@@ -379,10 +399,15 @@ impl Membership {
 
     /// Commits one command to the ledger. A refusal becomes an error.
     pub(super) async fn commit(&self, command: Command) -> Result<(), MembershipError> {
+        self.commit_together(vec![command]).await
+    }
+
+    /// Commits the commands in one entry. A refusal of the first becomes an error.
+    async fn commit_together(&self, commands: Vec<Command>) -> Result<(), MembershipError> {
         let outcomes = self
             .context
             .proposals
-            .propose(vec![command])
+            .propose(commands)
             .await
             .map_err(|error| to_membership_error(&error))?;
         match outcomes.into_iter().next() {

@@ -45,9 +45,7 @@ impl Membership {
         if !is_possible {
             return false;
         }
-        let Peer { name, site, address, .. } = self.peer.clone();
-        let configuration = MemberConfiguration { name, site, peer_address: address.parse().ok() };
-        let command = Command::RecordConfiguration { node: self.node, configuration };
+        let command = configuration_command(self.node, &self.peer);
         matches!(self.context.propose(vec![command]).await.as_deref(), Ok([CommandOutcome::Done]))
     }
 
@@ -107,4 +105,11 @@ impl Membership {
         self.consensus.redirect(node, address.as_str());
         Ok(())
     }
+}
+
+/// Needs [`MEMBER_RECORDS_LEVEL`].
+pub(crate) fn configuration_command(node: NodeId, peer: &Peer) -> Command {
+    let Peer { name, site, address, .. } = peer.clone();
+    let configuration = MemberConfiguration { name, site, peer_address: address.parse().ok() };
+    Command::RecordConfiguration { node, configuration }
 }

@@ -55,6 +55,7 @@ use crate::peers::{DialError, Dialer};
 use crate::purpose::Purpose;
 use crate::retry::{not_executed, was_not_executed};
 
+pub(crate) use self::configuration::configuration_command;
 pub use self::leave::Departure;
 pub use crate::peers::MembershipChange;
 

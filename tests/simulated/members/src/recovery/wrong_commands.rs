@@ -145,12 +145,10 @@ impl<'a> Scene<'a> {
     }
 
     /// Restores the backup on a new machine. Beside a healthy cluster, that machine sometimes gets its
-    /// network only afterward, and must then stop by itself. For that, it needs the address of a running
-    /// node, which a backup from just after that node's join may lack.
+    /// network only afterward, and must then stop by itself.
     async fn restore(&mut self) -> anyhow::Result<()> {
-        let knows_a_member = self
-            .running()
-            .any(|(node, _)| self.backup.ledger.configured_address(NodeId(node)).is_some());
+        let knows_a_member =
+            self.running().any(|(node, _)| self.backup.ledger.node(NodeId(node)).is_some());
         let is_offline =
             self.cut_off.is_empty() && knows_a_member && self.world.rng.chance_percent(50);
         // A new process is outside the partition's group, so that side must still have a node.
