@@ -16,6 +16,7 @@ use http_body_util::{BodyExt, Full};
 use leasehold_consensus::{PeerChannelError, PeerGrpcChannel};
 use leasehold_wire::internal::v1::{CallBackResponse, DescribeResponse};
 use prost::Message;
+use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{Bytes, StdError, http};
@@ -30,6 +31,9 @@ use crate::trace::HistoryTrace;
 pub(crate) struct MemoryNetwork {
     state: Arc<Mutex<NetworkState>>,
     trace: HistoryTrace,
+    /// When the wall clocks of all machines showed 0. Nodes order recoveries, and space replacements,
+    /// by these clocks.
+    pub(crate) wall_origin: Instant,
 }
 
 struct NetworkState {
@@ -101,7 +105,7 @@ impl MemoryNetwork {
             timeouts: BTreeMap::new(),
             last_appends: None,
         };
-        Self { state: Arc::new(Mutex::new(state)), trace }
+        Self { state: Arc::new(Mutex::new(state)), trace, wall_origin: Instant::now() }
     }
 
     /// The function with which `process` connects to an address.

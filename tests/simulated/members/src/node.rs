@@ -362,7 +362,7 @@ impl MemberNode {
     /// The end of the log of a node that does not run.
     pub(crate) fn read_log_end(&self) -> anyhow::Result<LogEnd> {
         let config = consensus_config(NodeId(self.id), SoftwareVersion::current());
-        Ok(LogEnd::read(&self.directory.disk.open(), &config, paused_clock(None))?)
+        Ok(LogEnd::read(&self.directory.disk.open(), &config, paused_clock(Instant::now()))?)
     }
 
     /// A power cut. The process may still run in memory, but has no effect any more.
@@ -398,7 +398,7 @@ impl MemberProcess {
         let (mut metadata_writer, stores) = directory.open_for_recovery(node, number, network);
         let dialer = Dialer::InProcess(network.dial(number));
         let section = directory.cluster_section.as_ref();
-        let clock = paused_clock(section.map(|section| section.wall_origin));
+        let clock = paused_clock(network.wall_origin);
         let config = consensus_config(node, build);
         let participation = prepare_start(&mut metadata_writer, &stores, &config, &clock).await?;
         let kept_state = directory.metadata().unsealed_state.filter(|_| directory.keeps_generation);
@@ -527,10 +527,9 @@ pub(crate) fn peer(id: u64, address: String, directory: &MemoryDirectory) -> any
 }
 
 /// A clock that shows the runtime's simulated time since the start of the process. Its time of day
-/// counts from `wall_origin`, or else from that start, too.
-fn paused_clock(wall_origin: Option<Instant>) -> Clock {
+/// counts from `wall_origin`.
+fn paused_clock(wall_origin: Instant) -> Clock {
     let started_at = Instant::now();
-    let wall_origin = wall_origin.unwrap_or(started_at);
     Clock::Simulated(SimulatedClock::new(move || {
         let ms = u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         (ms, i64::try_from(wall_origin.elapsed().as_millis()).unwrap_or(i64::MAX))

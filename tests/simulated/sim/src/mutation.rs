@@ -353,7 +353,7 @@ mutations! {
     StandbyUnitsFreed = ("standby units are freed after one lease", 2_000_000_008)
         => ["a disk records"],
     /// Unlimited autonomy: a fence frees the units of a machine that is off, although it may boot again.
-    PoweredOffFrees = ("a powered-off node loses its unlimited units", 2_000_000_018)
+    PoweredOffFrees = ("a powered-off node loses its unlimited units", 2_000_000_030)
         => ["a disk records"],
     /// Unlimited autonomy: the removal of a node frees its units.
     RemovalFrees = ("a removal frees unlimited units", 2_000_000_013)

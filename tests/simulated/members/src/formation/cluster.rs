@@ -39,8 +39,6 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(120);
 pub(crate) struct ClusterSection {
     pub(crate) name: NodeName,
     pub(crate) members: Arc<[Address]>,
-    /// When the wall clocks of all machines showed 0. The time between replacements counts by them.
-    pub(crate) wall_origin: Instant,
 }
 
 /// The command that installs an entitlement in a cluster.
@@ -61,7 +59,6 @@ pub(super) struct ListedCluster<'a> {
     /// What the operator installs as soon as there is a leader. The load begins then.
     pub(super) pending_install: Option<Install>,
     pub(super) is_writing: bool,
-    wall_origin: Instant,
 }
 
 impl<'a> ListedCluster<'a> {
@@ -79,7 +76,6 @@ impl<'a> ListedCluster<'a> {
             protected: BTreeMap::new(),
             pending_install: None,
             is_writing: false,
-            wall_origin: Instant::now(),
         })
     }
 
@@ -98,7 +94,6 @@ impl<'a> ListedCluster<'a> {
         directory.cluster_section = Some(ClusterSection {
             name: name.parse().ok().context("a node's name")?,
             members: Arc::clone(&self.members),
-            wall_origin: self.wall_origin,
         });
         let mut node = MemberNode::new(id, directory, SoftwareVersion::current());
         node.address = self.members[position].to_string();
