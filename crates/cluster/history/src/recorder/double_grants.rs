@@ -81,6 +81,13 @@ impl DoubleGrantDetector {
         }
     }
 
+    /// A denial ends the wait, so a further one answers a new request.
+    pub(crate) fn end_waiting(&mut self, request: CallKey, node: NodeId) {
+        for generation in [&mut self.current, &mut self.previous] {
+            generation.waiting.remove(&(request, node));
+        }
+    }
+
     pub(crate) fn has_waited(&self, request: CallKey, node: NodeId) -> bool {
         [&self.current, &self.previous]
             .iter()

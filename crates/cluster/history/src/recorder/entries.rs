@@ -285,6 +285,7 @@ impl HistoryRecorder {
                     health.without_service_from_s.is_none_or(|from_s| at_ms / 1_000 < from_s);
                 let at_ms =
                     self.winning_grant(at_ms, &call, evidence).map_or(at_ms, |grant| grant.at_ms);
+                self.double_grants.end_waiting(call.key, call.node);
                 self.callers.on_failed(at_ms, Arc::unwrap_or_clone(call), evidence, has_service);
             }
             Activity::DeniedAgain { request, times } if is_new => {

@@ -20,6 +20,12 @@ fn a_call_stays_listed_when_its_hedged_request_is_aborted() {
     assert_eq!(run(97, None).violation, None);
 }
 
+/// A request waits at two nodes. One's grant is lost, and the other denies it, and again 2 s later.
+#[test]
+fn a_caller_who_asks_again_after_a_grant_is_not_known_to_be_served() {
+    assert_eq!(run(923, None).violation, None);
+}
+
 #[test]
 fn the_judge_notices_each_wrong_way_to_count() {
     for (mutation, finding) in [
