@@ -93,8 +93,8 @@ impl Membership {
         Ok(generation)
     }
 
-    /// The node's address goes into the same entry. So each backup or recovery that knows the node
-    /// can ask whether it still runs.
+    /// The node's address goes into the same entry, so that a restore or recovery can ask whether the
+    /// node still runs. That command applies even if the admission is refused, so it needs a free id.
     async fn commit_admission(
         &self,
         node: NodeId,
