@@ -12,6 +12,7 @@
 
 use std::ops::Range;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use anyhow::{Context, bail, ensure};
@@ -42,6 +43,9 @@ const KINDS: [(&str, RunHistory); 5] = [
     ("wrong-commands", run_wrong_commands),
 ];
 
+/// After this many failures, the remaining seeds are not run.
+const MAX_FAILURES: u64 = 20;
+
 const CHECKS: [&str; 11] = [
     "all nodes of a generation apply the same entries, and their ledgers have one digest, after \
      each step",
@@ -55,7 +59,7 @@ const CHECKS: [&str; 11] = [
     "two processes with one node id do not end each other's lease, and no node accepts a term that \
      no election leads to",
     "after a recovery: a takeover has lost no write and rejects no valid receipt; no epoch, term or \
-     usage total goes back; all survivors vote, and lost nodes that return end",
+     usage total goes back; all survivors vote, and lost nodes that return end without a new lease",
     "one list of members never gives two clusters, every 100 ms; all listed nodes vote, and no \
      others, at the end",
     "a listed node is removed only if another has its address, it has been silent for a lease, and \
@@ -124,43 +128,47 @@ fn main() -> anyhow::Result<()> {
     fill_results(results, totals, mutations).write(&path)
 }
 
-/// Runs the seeds on all cores. A thread stops at its first seed that fails.
+/// Runs the seeds on all cores, and prints each failure at once.
 fn run_all(
     seeds: Range<u64>,
     kinds: &[(&str, RunHistory)],
     bug: Option<InjectedBug>,
     is_printed: bool,
 ) -> anyhow::Result<HistoryTotals> {
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    // With n threads, each takes every nth seed.
-    let run_worker = |seeds: Range<u64>| {
+    let max_failures = if bug.is_some() { 1 } else { MAX_FAILURES };
+    let next_seed = AtomicU64::new(seeds.start);
+    let failures = AtomicU64::new(0);
+    let run_worker = || {
         let mut totals = HistoryTotals::default();
-        for seed in seeds.step_by(threads) {
+        loop {
+            let seed = next_seed.fetch_add(1, Ordering::Relaxed);
+            if seed >= seeds.end || failures.load(Ordering::Relaxed) >= max_failures {
+                return totals;
+            }
             for (name, run_history) in kinds {
-                let report = run_history(seed, bug, is_printed).with_context(|| (*name).to_owned());
-                totals.add(report.map_err(|error| (seed, error))?);
+                match run_history(seed, bug, is_printed) {
+                    Ok(report) => totals.add(report),
+                    Err(error) => {
+                        println!("seed {seed}: {name}: {error:#}");
+                        failures.fetch_add(1, Ordering::Relaxed);
+                    }
+                }
             }
         }
-        Ok(totals)
     };
-    let outcomes: Vec<Result<HistoryTotals, (u64, anyhow::Error)>> = std::thread::scope(|scope| {
-        let starts = seeds.clone().take(threads);
-        let workers: Vec<_> =
-            starts.map(|start| scope.spawn(move || run_worker(start..seeds.end))).collect();
-        workers.into_iter().map(|worker| worker.join().expect("a history panicked")).collect()
-    });
-    let failures = outcomes.iter().filter_map(|outcome| outcome.as_ref().err());
-    let lowest_failed_seed = failures.map(|(seed, _)| *seed).min();
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let mut totals = HistoryTotals::default();
-    for outcome in outcomes {
-        match outcome {
-            Ok(worker_totals) => totals.merge(worker_totals),
-            Err((seed, error)) if Some(seed) == lowest_failed_seed => {
-                return Err(error.context(format!("seed {seed}")));
-            }
-            Err(_) => {}
+    std::thread::scope(|scope| {
+        let workers: Vec<_> = (0..threads).map(|_| scope.spawn(run_worker)).collect();
+        for worker in workers {
+            totals.merge(worker.join().expect("a history panicked"));
         }
-    }
+    });
+    let failures = failures.into_inner();
+    ensure!(
+        failures == 0,
+        "failed histories: {failures}. Replay one with --seed N --only KIND --trace"
+    );
     Ok(totals)
 }
 

@@ -129,7 +129,9 @@ fn replay(seed: u64, is_traced: bool, mutation: Option<Mutation>) -> Result<Exit
     if report.violation.is_none() {
         return Ok(ExitCode::SUCCESS);
     }
-    writeln!(out, "{}", report.describe_failure())?;
+    let removed = Mutation::ALL.iter().position(|rule| Some(*rule) == mutation);
+    let without = removed.map(|index| format!(" --without {}", index + 1)).unwrap_or_default();
+    writeln!(out, "{}{without}", report.describe_failure())?;
     Ok(ExitCode::FAILURE)
 }
 
