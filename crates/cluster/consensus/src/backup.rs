@@ -76,7 +76,11 @@ impl Consensus {
     /// committed state. `None` if the node has no ledger yet.
     #[must_use]
     pub fn capture_backup(&self, saved_unix_ms: i64) -> Option<Backup> {
-        let (applied, ledger) = self.inner.machine.capture_without_allocations();
+        let (applied, mut ledger) = self.inner.machine.capture_without_allocations();
+        let status = self.status();
+        for (node, peer) in status.voters.into_iter().chain(status.learners) {
+            ledger.keep_address(node, &self.address(node).unwrap_or(peer.address));
+        }
         let position = position_of(applied?);
         let header = BackupHeader {
             cluster: ledger.bootstrap_config()?.cluster,

@@ -129,6 +129,7 @@ impl Member {
             history,
             peers: Peers::new(consensus.clone(), dialer.clone()),
             removal_signal: RemovalSignal::default(),
+            first_survey: CancellationToken::new(),
             pseudonyms,
             clients,
             observations: Observations::new(identity.config.site.clone(), Moment(clock.now())),

@@ -41,6 +41,10 @@ impl RemovalSignal {
         });
     }
 
+    pub(crate) fn is_set(&self) -> bool {
+        self.0.borrow().is_some()
+    }
+
     /// Waits until this node is removed, and returns the reason. A node that stays a member waits
     /// forever.
     pub(crate) async fn wait(&self) -> Removal {

@@ -61,6 +61,8 @@ struct NetworkState {
     shutdown_time: Duration,
     /// Timeouts that replace the deadlines of requests, by the end of their path.
     timeouts: BTreeMap<&'static str, Duration>,
+    /// How long a new connection to an address takes, if not zero.
+    connect_times: BTreeMap<String, Duration>,
     /// The last AppendEntries from each process to each address. It is set only under the bug
     /// `FailedLeaderKeepsSending`.
     last_appends: Option<BTreeMap<(u64, String), RecordedRequest>>,
@@ -103,6 +105,7 @@ impl MemoryNetwork {
             has_raft_failed: false,
             shutdown_time: Duration::ZERO,
             timeouts: BTreeMap::new(),
+            connect_times: BTreeMap::new(),
             last_appends: None,
         };
         Self { state: Arc::new(Mutex::new(state)), trace, wall_origin: Instant::now() }
@@ -189,6 +192,10 @@ impl MemoryNetwork {
     /// From now on, the network fails a request to `method` after `timeout`.
     pub(crate) fn set_timeout(&self, method: &'static str, timeout: Duration) {
         self.lock().timeouts.insert(method, timeout);
+    }
+
+    pub(crate) fn set_connect_time(&self, address: &str, time: Duration) {
+        self.lock().connect_times.insert(address.to_owned(), time);
     }
 
     pub(crate) fn record_appends(&self) {
@@ -294,7 +301,9 @@ impl MemoryNetwork {
                 drop(duplicate.await);
             });
         }
-        tokio::time::sleep(plan.request_delay).await;
+        let connect_time = self.lock().connect_times.get(&address).copied();
+        let connect_time = connect_time.filter(|_| opens_connection(head.uri.path()));
+        tokio::time::sleep(connect_time.unwrap_or_default() + plan.request_delay).await;
         let response = self.clone().deliver(from, address, build_request(&head, &body)).await?;
         if let Some(reason) = response.headers().get("grpc-message") {
             self.trace
@@ -371,8 +380,7 @@ impl NetworkState {
         address: &str,
         path: &str,
     ) -> Option<(u64, PeerGrpcChannel)> {
-        let is_new = || METHODS_ON_NEW_CONNECTIONS.iter().any(|method| path.ends_with(method));
-        let former = self.former_listeners.get(address).filter(|_| !is_new());
+        let former = self.former_listeners.get(address).filter(|_| !opens_connection(path));
         let listener = former.or_else(|| self.listening.get(address));
         listener.filter(|(to, _)| self.can_reach(from, *to)).cloned()
     }
@@ -397,6 +405,10 @@ impl NetworkState {
                 .then_some(duplicate_delay * 20),
         }
     }
+}
+
+fn opens_connection(path: &str) -> bool {
+    METHODS_ON_NEW_CONNECTIONS.iter().any(|method| path.ends_with(method))
 }
 
 fn build_request(head: &http::request::Parts, body: &Bytes) -> http::Request<Body> {

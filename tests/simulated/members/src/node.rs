@@ -233,7 +233,7 @@ impl MemoryDirectory {
 /// and as many after it, have ended.
 const ASSUMED_ENDED_RANGE: u64 = PREDECESSORS_MAX as u64 / 2;
 
-fn process_id(number: u64) -> ProcessId {
+pub(crate) fn process_id(number: u64) -> ProcessId {
     ProcessId(u128::from(number).to_be_bytes())
 }
 

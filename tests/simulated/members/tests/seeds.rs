@@ -27,10 +27,11 @@ fn no_history_loses_an_acknowledged_write() {
 
 /// The first nine seeds have each scene once. The others crash the chosen survivor before and after
 /// each of its writes. In seed 47, the follower of a lost leader needs a second survey. In seed 268,
-/// a survivor that had recovered alone returns, and must yield to the later recovery.
+/// a survivor that had recovered alone returns, and must yield to the later recovery. In seed 34, it
+/// finishes its own recovery only then.
 #[test]
 fn a_recovery_keeps_its_promises_whichever_write_a_crash_interrupts() {
-    for seed in (0..81).step_by(10).chain((14..81).step_by(9)).chain([47, 268]) {
+    for seed in (0..81).step_by(10).chain((14..81).step_by(9)).chain([34, 47, 268]) {
         run_recovery(seed, None, false).unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
     }
 }

@@ -31,7 +31,7 @@ impl Cluster {
     }
 
     /// Like [`Cluster::admin_client`], for any service of the admin port.
-    pub(crate) async fn admin_channel(&mut self, id: u64) -> Channel {
+    pub async fn admin_channel(&mut self, id: u64) -> Channel {
         let address = self.layout(id).ports.admin.to_string();
         let tls = self.client_tls("admin");
         connect(&address, Some(tls)).await

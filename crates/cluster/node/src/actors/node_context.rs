@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use leasehold_actor::AskError;
+use leasehold_actor::{AskError, CancellationToken};
 use leasehold_analysis::loss::VoterHealth;
 use leasehold_clock::Clock;
 use leasehold_consensus::{Consensus, ProposeError};
@@ -86,6 +86,8 @@ pub struct NodeContext {
     pub history: HistoryHandle,
     pub peers: Peers,
     pub(crate) removal_signal: RemovalSignal,
+    /// Cancelled once this process has had the time to learn that a recovery has left it out.
+    pub(crate) first_survey: CancellationToken,
     pub observations: Observations,
     /// How the listeners hide the names and addresses of engines. `None`: they don't.
     pub(crate) pseudonyms: Option<Pseudonyms>,
@@ -187,11 +189,24 @@ impl NodeContext {
     /// Asks the leader for a lease of this node.
     pub async fn open_lease(&self, request: OpenLeaseRequest) -> Option<OpenLeaseResponse> {
         match self.last_known_leader()? {
-            LeaderLocation::Local => self.allocator.open_lease(request).await,
+            LeaderLocation::Local => self.open_lease_as_leader(request).await,
             LeaderLocation::Remote(node) => {
                 self.await_leader(node, self.peers.open_lease(node, request)).await
             }
         }
+    }
+
+    /// Serves a node's request for a lease. A sole voter leads from its start, when it can't know
+    /// yet whether another generation of its cluster grants the same units.
+    pub(crate) async fn open_lease_as_leader(
+        &self,
+        request: OpenLeaseRequest,
+    ) -> Option<OpenLeaseResponse> {
+        self.first_survey.cancelled().await;
+        if self.removal_signal.is_set() {
+            return None;
+        }
+        self.allocator.open_lease(request).await
     }
 
     /// Sends a heartbeat to the leader, which renews this node's lease.

@@ -77,7 +77,7 @@ impl MembershipStore for InMemoryMetadata {
 }
 
 /// Starts a node that belongs to no cluster yet.
-async fn single_member() -> Member {
+pub(crate) async fn single_member() -> Member {
     single_member_with(Clock::Steady, SupportedLevels::THIS_BUILD).await
 }
 
@@ -109,7 +109,7 @@ pub(crate) async fn single_member_with_idle_grantor(
     let consensus = Consensus::start_with_stores(config, identity, disk, clock.clone(), transport);
     let consensus = consensus.await.unwrap();
     let site = "east".parse().unwrap();
-    let peer = Peer { address: "n1".to_owned(), site, name: NODE.into(), incarnation };
+    let peer = Peer { address: "n1:7402".to_owned(), site, name: NODE.into(), incarnation };
     let identity = GrantorIdentity {
         config: GrantorConfig { node: NODE, site: peer.site.clone(), max_units_per_client: None },
         process: ProcessId([1; 16]),
@@ -135,12 +135,14 @@ pub(crate) async fn single_member_with_idle_grantor(
         formation: None,
     };
     let (member, tasks) = Member::new(parts);
+    // No survey runs, because there is no other node.
+    member.context.first_survey.cancel();
     tokio::spawn(tasks.proposals.run(CancellationToken::new()));
     tokio::spawn(tasks.allocator.run(CancellationToken::new()));
     (member, tasks.grantor)
 }
 
-async fn bootstrap(member: &Member) {
+pub(crate) async fn bootstrap(member: &Member) {
     let timings = Timings { heartbeat_ms: 100, ..Timings::default() };
     let trusted_keys = vec![vendor_key().verifying_key().to_bytes()];
     member

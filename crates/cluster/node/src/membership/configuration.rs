@@ -113,3 +113,27 @@ pub(crate) fn configuration_command(node: NodeId, peer: &Peer) -> Command {
     let configuration = MemberConfiguration { name, site, peer_address: address.parse().ok() };
     Command::RecordConfiguration { node, configuration }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::actors::tests::{bootstrap, single_member};
+
+    #[tokio::test]
+    async fn a_backup_has_the_address_that_works_from_the_founding_on_and_after_a_typo() {
+        let member = single_member().await;
+        let Membership { node, peer, consensus, context, .. } = &member.membership;
+        let saved_address = || {
+            let backup = consensus.capture_backup(0).unwrap();
+            backup.ledger.configured_address(*node).unwrap().to_string()
+        };
+        bootstrap(&member).await;
+        assert_eq!(saved_address(), peer.address);
+
+        let mistyped = Peer { address: "typo:7402".to_owned(), ..peer.clone() };
+        let outcomes =
+            context.proposals.propose(vec![configuration_command(*node, &mistyped)]).await;
+        assert_eq!(outcomes.unwrap(), [CommandOutcome::Done]);
+        assert_eq!(saved_address(), peer.address);
+    }
+}

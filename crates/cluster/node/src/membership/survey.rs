@@ -2,20 +2,22 @@
 //! member has a new address, or that another generation of its cluster runs.
 //!
 //! A leader asks each known address at which no member answers it. A node without a leader asks all,
-//! first at its start. That is before any election, so lost nodes that return together end before
-//! they form a quorum.
+//! first at its start, and gives out no lease meanwhile. So lost nodes that return with a quorum get
+//! none, if the recovered cluster serves, and answers within [`LEASE_DELAY_MAX`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::pin::pin;
 use std::time::Duration;
 
-use futures::future::{join, join_all};
+use futures::stream::{self, FuturesUnordered, StreamExt};
 use leasehold_leader::recovery::{GenerationStanding, hash_generation};
 use leasehold_ledger::MEMBER_RECORDS_LEVEL;
 use leasehold_ledger::command::{Command, MemberChange};
 use leasehold_ledger::id::{Digest, NodeId};
 use leasehold_storage::MembershipState;
 use leasehold_wire::internal::v1 as wire;
+use tokio::time::{sleep, timeout};
 
 use super::Membership;
 use crate::formation::Formation;
@@ -24,12 +26,17 @@ use crate::removal_signal::Removal;
 
 /// The time of a few elections.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(5);
+/// How long leases wait for the first survey. A running node at any site answers sooner, and callers
+/// should not wait for a dead one.
+const LEASE_DELAY_MAX: Duration = Duration::from_secs(1);
 /// A split brain that lasts gets one event in this time.
 const SPLIT_BRAIN_EVENT_INTERVAL_MS: u64 = 10 * 60_000;
 
 /// What an answer means for the node that has asked.
 enum Verdict {
     Stay,
+    /// Both sides have a leader, and the other one has to end.
+    StayAndWarn,
     End(Removal),
     /// Neither side serves. But this one may be in an election, after which the other would end, too.
     /// So the next survey decides.
@@ -40,20 +47,27 @@ impl Membership {
     pub(super) async fn keep_surveying(&self) -> Infallible {
         // The members are known only once the Raft core has answered.
         self.consensus.ping_core().await;
-        let mut was_in_doubt = false;
+        let mut is_in_doubt = self.survey_before_leases().await;
         loop {
-            let mut is_in_doubt = false;
-            for answer in self.survey().await {
-                match self.judge(&answer).await {
-                    Verdict::Stay => {}
-                    Verdict::EndIfUnchanged(_) if !was_in_doubt => is_in_doubt = true,
-                    Verdict::End(removal) | Verdict::EndIfUnchanged(removal) => {
-                        self.context.removal_signal.notify(removal)
-                    }
-                }
-            }
-            was_in_doubt = is_in_doubt;
-            tokio::time::sleep(SURVEY_INTERVAL).await;
+            sleep(SURVEY_INTERVAL).await;
+            is_in_doubt = self.survey(is_in_doubt).await;
+        }
+    }
+
+    /// The first survey. Leases wait for its end, unless it takes too long.
+    async fn survey_before_leases(&self) -> bool {
+        let now_ms = self.context.clock.wall_ms();
+        // A later rebuild would still be closed, so the callers of a takeover need not wait.
+        let is_just_recovered = self.consensus.read(|replica| {
+            now_ms.abs_diff(replica.ledger.recovered_unix_ms()) < replica.ledger.rebuild_wait_ms(0)
+        });
+        let delay = if is_just_recovered { Duration::ZERO } else { LEASE_DELAY_MAX };
+        let mut survey = pin!(self.survey(false));
+        let in_time = timeout(delay, &mut survey).await;
+        self.context.first_survey.cancel();
+        match in_time {
+            Ok(is_in_doubt) => is_in_doubt,
+            Err(_) => survey.await,
         }
     }
 
@@ -66,13 +80,14 @@ impl Membership {
         has_redirect || self.context.leader_id().await.is_none_or(|leader| leader == self.node)
     }
 
-    /// Follows the members that have moved, and returns all answers.
-    async fn survey(&self) -> Vec<wire::DescribeResponse> {
+    /// Judges each answer as it arrives, because other addresses may be silent for seconds. Returns
+    /// whether the next survey has to decide.
+    async fn survey(&self, was_in_doubt: bool) -> bool {
         let Some((cluster, _)) = self.consensus.membership_state().generation() else {
-            return Vec::new();
+            return false;
         };
         if !self.needs_survey().await {
-            return Vec::new();
+            return false;
         }
         let status = self.consensus.status();
         let members = || status.voters.keys().chain(status.learners.keys()).copied();
@@ -82,29 +97,55 @@ impl Membership {
         for address in members().filter_map(|node| self.consensus.address(node)) {
             other_addresses.remove(&address);
         }
-        let (in_place, elsewhere) = join(
-            join_all(silent.iter().map(|node| self.describe_member(*node))),
-            self.dialer.find_nodes_of(cluster, self.node, other_addresses.into_iter().collect()),
-        )
-        .await;
-        let own = self.generation_standing().await;
-        for (node, answer) in silent.iter().zip(&in_place) {
+        let ask_member = |node: NodeId| async move {
+            self.consensus.address(node).zip(self.describe_member(node).await)
+        };
+        let ask_address = |address: String| async move {
+            self.dialer.find_nodes_of(cluster, self.node, vec![address]).await.pop()
+        };
+        let in_place: FuturesUnordered<_> = silent.iter().copied().map(ask_member).collect();
+        let elsewhere: FuturesUnordered<_> = other_addresses.into_iter().map(ask_address).collect();
+        let mut arrivals = stream::select(in_place, elsewhere);
+        let mut answers = BTreeMap::new();
+        let mut is_in_doubt = false;
+        let mut competitor = None;
+        while let Some(arrival) = arrivals.next().await {
+            let Some((address, answer)) = arrival else { continue };
+            match self.judge(&answer).await {
+                Verdict::Stay => {}
+                Verdict::StayAndWarn => competitor = Some(NodeId(answer.node_id)),
+                Verdict::EndIfUnchanged(_) if !was_in_doubt => is_in_doubt = true,
+                Verdict::End(removal) | Verdict::EndIfUnchanged(removal) => {
+                    self.context.removal_signal.notify(removal)
+                }
+            }
+            answers.insert(address, answer);
+        }
+        self.follow_moved_members(&silent, &answers).await;
+        if let Some(other) = competitor {
+            self.record_split_brain(other).await;
+        }
+        is_in_doubt
+    }
+
+    async fn follow_moved_members(
+        &self,
+        silent: &[NodeId],
+        answers_by_address: &BTreeMap<String, wire::DescribeResponse>,
+    ) {
+        let own_hash = self.generation_standing().await.map(|own| own.hash);
+        for node in silent {
             let is_member = |answer: &wire::DescribeResponse| {
-                let hashes =
-                    [own, standing_in(answer)].map(|standing| standing.map(|known| known.hash));
-                answer.node_id == node.0 && hashes[0] == hashes[1]
+                answer.node_id == node.0 && standing_in(answer).map(|other| other.hash) == own_hash
             };
-            if !answer.as_ref().is_some_and(is_member)
-                && let Some((address, _)) = elsewhere.iter().find(|(_, other)| is_member(other))
+            let in_place = self.consensus.address(*node).and_then(|at| answers_by_address.get(&at));
+            if !in_place.is_some_and(is_member)
+                && let Some((address, _)) =
+                    answers_by_address.iter().find(|(_, answer)| is_member(answer))
             {
                 self.consensus.redirect(*node, address);
             }
         }
-        in_place
-            .into_iter()
-            .flatten()
-            .chain(elsewhere.into_iter().map(|(_, answer)| answer))
-            .collect()
     }
 
     async fn judge(&self, answer: &wire::DescribeResponse) -> Verdict {
@@ -116,13 +157,11 @@ impl Membership {
                 Verdict::Stay
             };
         };
-        let other_node = NodeId(answer.node_id);
         if !own.yields_to(&other) {
-            if own.has_leader && other.has_leader {
-                self.record_split_brain(other_node).await;
-            }
-            return Verdict::Stay;
+            let have_leaders = own.has_leader && other.has_leader;
+            return if have_leaders { Verdict::StayAndWarn } else { Verdict::Stay };
         }
+        let other_node = NodeId(answer.node_id);
         // Lost nodes that return without a quorum are the ordinary end of a recovery.
         let is_ordinary = answer.is_removed && !own.has_leader && !own.is_closed;
         let removal =

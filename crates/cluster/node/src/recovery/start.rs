@@ -53,14 +53,16 @@ async fn write_recovered_ledger(
     // This includes entries that this node does not know to be committed. They may have been.
     let LogEnd { mut ledger, last_entry, mut members, .. } =
         LogEnd::read(stores, config, clock.clone())?;
-    members.retain(|node, _| seal.recovery.survivors.contains(node));
+    for (lost, peer) in members.extract_if(.., |node, _| !seal.recovery.survivors.contains(node)) {
+        ledger.keep_address(lost, &peer.address);
+    }
     let survivors = members.iter().map(|(id, peer)| (*id, (peer.site.clone(), peer.name.clone())));
     ledger.recover(&RecoveryEdit {
         mode: choice.mode,
         survivors: survivors.collect(),
         closed_leases: choice.closed_leases.clone(),
         order: seal.order.clone(),
-        wall_ms: clock.wall_ms(),
+        wall_ms: seal.resumed_unix_ms.unwrap_or_else(|| clock.wall_ms()),
         next_series: Series::from_random_bytes(random()?),
     });
     let position =

@@ -103,8 +103,15 @@ impl Survivor {
         };
         tracing::warn!(by = %order.by, "an operator seals this node for a recovery, so it restarts");
         let served_unix_ms = self.last_service_unix_ms().await;
-        let seal =
-            Seal { recovery, needs_rebuild, closed_lease, choice: None, order, served_unix_ms };
+        let seal = Seal {
+            recovery,
+            needs_rebuild,
+            closed_lease,
+            choice: None,
+            order,
+            served_unix_ms,
+            resumed_unix_ms: None,
+        };
         self.record_and_restart(&mut *directory, &seal)
     }
 
@@ -168,9 +175,10 @@ impl Survivor {
             (before_seal, last) => before_seal.or(last),
         };
         tracing::warn!(by = %order.by, chosen = %choice.chosen, "an operator resumes this node, so it restarts");
+        let resumed_unix_ms = Some(context.clock.wall_ms());
         self.record_and_restart(
             &mut *directory,
-            &Seal { choice: Some(choice), order, served_unix_ms, ..seal },
+            &Seal { choice: Some(choice), order, served_unix_ms, resumed_unix_ms, ..seal },
         )
     }
 

@@ -78,7 +78,7 @@ impl Steward for PeerService {
         let from = self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
         let open: OpenLeaseRequest = decode(&request.get_ref().payload)?;
         let answer =
-            self.context.allocator.open_lease(OpenLeaseRequest { node: from, ..open }).await;
+            self.context.open_lease_as_leader(OpenLeaseRequest { node: from, ..open }).await;
         let payload = encode(&answer.ok_or_else(outcome_unknown_status)?)?;
         Ok(Response::new(wire::OpenResponse { payload }))
     }

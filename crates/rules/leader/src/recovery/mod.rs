@@ -59,6 +59,10 @@ pub struct Seal {
     /// restart, so the history would take the whole time without a leader for an outage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub served_unix_ms: Option<Range<u64>>,
+    /// When the operator has resumed the node, which is the date of the recovery. The node may die
+    /// before it writes the ledger, and return after a later recovery.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resumed_unix_ms: Option<i64>,
 }
 
 /// From whose log the cluster continues, and how.

@@ -62,6 +62,7 @@ impl Cluster {
                     choice: None,
                     order,
                     served_unix_ms: None,
+                    resumed_unix_ms: None,
                 });
             }
             RecoveryStep::Resume { nodes, choice, .. } => {
@@ -209,6 +210,7 @@ fn lost_nodes_that_answer_the_operator_stop_a_rebuild_and_a_second_takeover() {
         choice: None,
         order,
         served_unix_ms: None,
+        resumed_unix_ms: None,
     };
     let sealed = SurvivorState { seal: Some(seal), ..cut_off.clone() };
 

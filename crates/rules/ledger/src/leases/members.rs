@@ -94,7 +94,8 @@ impl Ledger {
         self.record_change(node, &MemberChange::Renamed { to: name.clone() })
     }
 
-    /// The peer address in the configuration of a member, or of a former one.
+    /// The peer address in the configuration of a member, or of a former one. In a backup, and for a
+    /// lost node, it is [the one that Raft used](Self::keep_address).
     #[must_use]
     pub fn configured_address(&self, node: NodeId) -> Option<&Address> {
         self.node(node)?.configured.as_ref()?.peer_address.as_ref()

@@ -54,7 +54,7 @@ pub struct RecoveryEdit {
     pub survivors: BTreeMap<NodeId, (SiteName, NodeName)>,
     pub closed_leases: Vec<ClosedLease>,
     pub order: OperatorOrder,
-    /// The time of day, for the events.
+    /// When the operator gave the order. Of two generations that meet, the later one continues.
     pub wall_ms: i64,
     /// A random id for the usage totals after a rebuild.
     pub next_series: Series,
@@ -202,6 +202,16 @@ impl Ledger {
             holders: self.holders.clone(),
             revoked_certificates: self.revoked_certificates.clone(),
             ..*self
+        }
+    }
+
+    /// Replaces a node's configured address by the one at which Raft reaches it. Backups and
+    /// recoveries drop Raft's members, and must still find that node. This is no log command, so
+    /// call it only on a copy of the ledger.
+    pub fn keep_address(&mut self, node: NodeId, address: &str) {
+        let configured = self.nodes.get_mut(&node).and_then(|record| record.configured.as_mut());
+        if let Some((configured, address)) = configured.zip(address.parse().ok()) {
+            configured.peer_address = Some(address);
         }
     }
 

@@ -12,6 +12,7 @@ use tokio::time::sleep;
 
 use super::operator::Operator;
 use crate::engines::feature;
+use crate::node::process_id;
 use crate::world::{MembersWorld, STEP_TIMEOUT};
 
 /// Longer than any wait of a recovery, or any call.
@@ -21,6 +22,10 @@ const WATCH_TIME: Duration = Duration::from_secs(4);
 /// A lost node asks every 5 s whether it was removed, and waits for up to 2 s. If it follows a lost leader, it asks
 /// only after that one has ended, which takes a second round.
 const RETURN_TIME: Duration = Duration::from_secs(16);
+/// The handshakes with a distant site, in which a lost node could open a lease.
+const DISTANT_CONNECT_TIME: Duration = Duration::from_millis(700);
+/// Longer than a survey waits for an address.
+const HANGING_CONNECT_TIME: Duration = Duration::from_secs(3);
 
 /// What the cluster had reached before the disaster, by all of its nodes.
 #[derive(Default)]
@@ -104,6 +109,37 @@ impl MembersWorld {
         })
     }
 
+    /// All lost nodes must end. Those that were off must get no lease before that, although the
+    /// survivors answer their surveys late, and the others not at all.
+    async fn check_return_of_lost_nodes(&mut self, operator: &Operator) -> anyhow::Result<()> {
+        self.trace.record(format_args!("the lost nodes return"));
+        self.network.stop_faults();
+        let is_lost = |id: u64| !operator.survivors.contains(&NodeId(id));
+        for node in self.nodes.values() {
+            let time = if is_lost(node.id) { HANGING_CONNECT_TIME } else { DISTANT_CONNECT_TIME };
+            self.network.set_connect_time(&node.address, time);
+        }
+        let last_process = self.next_process();
+        self.start_all().await?;
+        let lost = self.nodes.values().filter(|node| is_lost(node.id));
+        let started: Vec<_> = lost
+            .filter_map(|node| node.process.as_ref())
+            .filter(|process| process.number > last_process)
+            .map(|process| (process_id(process.number), process.member.consensus.clone()))
+            .collect();
+        operator.supervise(self, sleep(RETURN_TIME)).await?;
+        self.reap_ended_processes();
+        for node in self.nodes.values().filter(|node| is_lost(node.id)) {
+            ensure!(node.process.is_none(), "node {}, which was lost, does not end", node.id);
+        }
+        for (process, consensus) in started {
+            let has_lease = consensus
+                .read(|replica| replica.ledger.leases().any(|(_, lease)| lease.process == process));
+            ensure!(!has_lease, "node {}, which was lost, has got a lease", consensus.node());
+        }
+        Ok(())
+    }
+
     /// Lets the recovered cluster run beside whatever is left of the old one, and checks it.
     pub(super) async fn check_recovered(
         &mut self,
@@ -126,17 +162,8 @@ impl MembersWorld {
             ensure!(rejecting <= past.last_process, "a survivor has rejected a valid receipt");
         }
 
-        self.trace.record(format_args!("the lost nodes return"));
-        self.network.stop_faults();
         let granted_before = self.engines.granted();
-        self.start_all().await?;
-        operator.supervise(self, sleep(RETURN_TIME)).await?;
-        self.reap_ended_processes();
-        for node in
-            self.nodes.values().filter(|node| !operator.survivors.contains(&NodeId(node.id)))
-        {
-            ensure!(node.process.is_none(), "node {}, which was lost, does not end", node.id);
-        }
+        self.check_return_of_lost_nodes(operator).await?;
         ensure!(!self.network.has_raft_failed(), "the Raft core of a node has failed");
         let leader = self.leader().context("the recovered cluster has no leader")?;
         ensure!(leader.status.voters.keys().eq(&operator.survivors), "not all survivors vote");

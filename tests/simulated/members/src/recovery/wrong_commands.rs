@@ -176,7 +176,7 @@ impl<'a> Scene<'a> {
             longest_checkout_ms: 0,
             is_rehearsal: false,
             order: OperatorOrder::default(),
-            wall_ms: 0,
+            wall_ms: world.network.wall_origin.elapsed().as_millis().try_into()?,
         };
         let (mut metadata, stores) =
             node.directory.open_for_recovery(NodeId(id), process, &world.network);

@@ -18,6 +18,8 @@ use leasehold_ledger::time::Timings;
 use leasehold_local_cluster::license_node::LicenseNode;
 use leasehold_local_cluster::vendor::production_set;
 use leasehold_types::entitlement::LicenseSet;
+use leasehold_wire::v1;
+use leasehold_wire::v1::recovery_client::RecoveryClient;
 use serde_json::Value;
 
 use crate::usage::{leave_seven_in_journal, report_recognitions};
@@ -284,6 +286,59 @@ async fn rebuild_under_load(settings: ClusterSettings, options: &str) -> Duratio
     engines.stop().await;
     assert_not_over_issued(&use_log, &ENTITLED);
     wait
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_survivor_that_died_in_its_takeover_ends_when_it_returns_after_a_rebuild() {
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 2, &ENTITLED).await;
+    cluster.certify().await;
+    cluster.kill_9(2);
+    cluster.wait_until_leaderless(1).await;
+    die_in_takeover(&mut cluster, 1).await;
+
+    cluster.start_node(2);
+    wait_for_inspection(&mut cluster, 2).await;
+    let rebuild =
+        format!("recover --lost 1 --rebuild --longest-checkout 8s --confirm {}", cluster.id());
+    run_line(&mut cluster, 2, &rebuild).await.assert_exit(0, "The rebuild is done");
+    let mut engines = EngineGroup::verifying_vendor();
+    engines.add(8, &cluster.engine_config(&[2], "site-2"), LONG_CALLS);
+    engines.add(1, &cluster.engine_config(&[1], "site-1"), LONG_CALLS);
+    wait_for_running_calls(engines.use_log(), ALL_UNITS, TIMEOUT).await;
+
+    cluster.start_node(1);
+    cluster.wait_for_removal_exit(1).await;
+    assert_eq!(cluster.leader(2).await, 2);
+    engines.stop().await;
+    assert_none_lost(engines.use_log());
+    assert_not_over_issued(engines.use_log(), &ENTITLED);
+}
+
+/// The node records both steps of a takeover. Its last restart fails, so it writes no ledger.
+async fn die_in_takeover(cluster: &mut Cluster, node: u64) {
+    let generation_hash = wait_for_inspection(cluster, node).await.generation_hash;
+    let recovery = Some(v1::RecoveryId { generation_hash, survivors: vec![node] });
+    let seal = v1::SealSurvivorRequest { recovery: recovery.clone(), ..Default::default() };
+    RecoveryClient::new(cluster.admin_channel(node).await).seal_survivor(seal).await.unwrap();
+    let term = wait_for_inspection(cluster, node).await.term + 1;
+
+    let [config, hidden] = [cluster.layout(node).config_path(), cluster.path("hidden")];
+    std::fs::rename(&config, &hidden).unwrap();
+    let choice = Some(v1::RecoveryChoice { chosen: node, term, ..Default::default() });
+    let resume = v1::ResumeSurvivorRequest { recovery, choice, ..Default::default() };
+    RecoveryClient::new(cluster.admin_channel(node).await).resume_survivor(resume).await.unwrap();
+    cluster.process(node).wait_for_exit(TIMEOUT).await.expect("the restart fails");
+    cluster.discard(node);
+    std::fs::rename(hidden, config).unwrap();
+}
+
+async fn wait_for_inspection(cluster: &mut Cluster, node: u64) -> v1::InspectSurvivorResponse {
+    wait_until("the node has started", TIMEOUT, async || {
+        let request = v1::InspectSurvivorRequest::default();
+        let mut client = RecoveryClient::new(cluster.admin_channel(node).await);
+        Some(client.inspect_survivor(request).await.ok()?.into_inner())
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]

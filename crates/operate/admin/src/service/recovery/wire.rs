@@ -91,6 +91,7 @@ fn parse_seal(seal: v1::Seal) -> Result<Seal, Status> {
         // The coordinator does not need these.
         order: OperatorOrder::default(),
         served_unix_ms: None,
+        resumed_unix_ms: None,
     })
 }
 
