@@ -95,6 +95,8 @@ impl<'a> Scene<'a> {
         scene.watch(2 * SETTLING_TIME).await?;
         if situation == Situation::TakenOver {
             scene.recover(&[1, 2], false).await?;
+            // The command ends once a leader is elected, which may be before its first commit.
+            scene.watch(SETTLING_TIME).await?;
             ensure!(scene.has_quorum().await, "a takeover beside running nodes is refused");
         }
         Ok(scene)
