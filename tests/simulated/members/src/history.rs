@@ -66,7 +66,9 @@ pub fn run_recovery(
     bug: Option<InjectedBug>,
     is_printed: bool,
 ) -> anyhow::Result<HistoryReport> {
-    simulate(seed, bug, is_printed, async |world| recovery::run_history(world, seed).await)
+    simulate(seed, bug, is_printed, async |world| {
+        Box::pin(recovery::run_history(world, seed)).await
+    })
 }
 
 /// Runs the history of `seed` in which an operator gives commands that don't fit the situation.
