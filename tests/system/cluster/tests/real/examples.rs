@@ -47,8 +47,8 @@ pub(crate) struct ExampleSummary {
 }
 
 impl ExampleEngine {
-    /// Starts the example in `examples/{language}`, and waits until its calls run. They begin at
-    /// the first of `nodes`. Returns `None` if the tools for this language are not installed.
+    /// Starts the example in `examples/{language}`, and waits until its calls run. It asks
+    /// `nodes` in their order. Returns `None` if the tools for this language are not installed.
     pub(crate) async fn start(
         language: &str,
         cluster: &mut Cluster,
@@ -102,18 +102,23 @@ impl ExampleEngine {
     }
 }
 
-fn example_folder(language: &str) -> PathBuf {
+pub(crate) fn example_folder(language: &str) -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(3).unwrap();
     root.join("examples").join(language)
 }
 
 /// Whether `examples/LANGUAGE/run --prepare` has installed what the engine needs.
 pub(crate) fn is_prepared(tool: &str) -> bool {
+    prepared_folder(tool).is_some()
+}
+
+/// Where `examples/LANGUAGE/run --prepare` has installed what the engine needs.
+pub(crate) fn prepared_folder(tool: &str) -> Option<PathBuf> {
     let cache = std::env::var_os("XDG_CACHE_HOME")
         .map(PathBuf::from)
         .or_else(|| std::env::home_dir().map(|home| home.join(".cache")));
-    let installed = format!("leasehold/{tool}/installed");
-    cache.is_some_and(|cache| cache.join(installed).exists())
+    let folder = cache?.join("leasehold").join(tool);
+    folder.join("installed").exists().then_some(folder)
 }
 
 /// What happens to a node while engines call.
@@ -231,7 +236,9 @@ async fn assert_calls_and_billing(
         engines.push(engine);
     }
     let started_at = Instant::now();
-    let nodes = [1, 2, 3].into_iter().cycle();
+    // A lone engine's third fault hits its first node again. That node has calls by then, even if
+    // the engine started so slowly that its first calls began elsewhere.
+    let nodes = [1, 2, 3].into_iter().take(engines.len() + 1).cycle();
     for (faults_injected, (id, fault)) in nodes.zip(faults.iter().cycle()).enumerate() {
         if faults_injected >= faults.len() && started_at.elapsed() >= min_duration {
             break;
