@@ -26,6 +26,7 @@ const definition = protoLoader.loadSync(PROTO, { longs: Number, enums: String, d
 const { Licensing } = /** @type {any} */ (grpc.loadPackageDefinition(definition)).leasehold.v1;
 
 const MOST_ITEMS = 1024; // in one request
+const REPORT_MS = 10_000; // between reports, unless a node asks for more
 
 const CHANNEL_OPTIONS = {
   // Pings find a dead connection before a request needs it.
@@ -57,6 +58,7 @@ class LeaseholdClient {
   /** @type {Set<License>} */ #licenses = new Set(); // until their work is reported
   #engineInstance = randomBytes(16); // names this process for the nodes
   #reports = 0;
+  #nextReportAt = now() + REPORT_MS;
   #reporting = Promise.resolve();
 
   /**
@@ -68,7 +70,7 @@ class LeaseholdClient {
     this.nodes = addresses.map((address) => new ClusterNode(address, tls));
     this.timers = [
       setInterval(() => this.#renewDue(), 250),
-      setInterval(() => this.#report(), 10_000),
+      setInterval(() => now() >= this.#nextReportAt && this.#report(), 250),
     ];
   }
 
@@ -183,15 +185,22 @@ class LeaseholdClient {
 
   /** Reports the work since the last report. */
   #report() {
+    this.#nextReportAt = Infinity; // until this round has ended
     this.#reporting = this.#reporting.then(async () => {
-      for (;;) {
-        const worked = [...this.#licenses].filter((license) => license.hasReport);
-        if (worked.length === 0) break;
-        const items = worked.slice(0, MOST_ITEMS).map((license) => license.takeWork());
+      let waitMs = REPORT_MS;
+      // Each license once: in a busy engine, there is new work whenever a node has answered.
+      const worked = [...this.#licenses].filter((license) => license.hasReport);
+      while (worked.length > 0) {
+        const items = worked.splice(0, MOST_ITEMS).map((license) => license.takeWork());
         const report = { engineInstance: this.#engineInstance, number: ++this.#reports, items };
         // Repeat the same report until a node has answered: the cluster counts each number once.
-        await this.#askAll(Infinity, (node) => node.ask('Report', report));
+        await this.#askAll(Infinity, async (node) => {
+          const response = await node.ask('Report', report);
+          waitMs = response?.nextAfterMs || REPORT_MS;
+          return response;
+        });
       }
+      this.#nextReportAt = now() + waitMs;
       for (const license of this.#licenses) {
         if (!license.isRunning && !license.hasReport) this.#licenses.delete(license);
       }
