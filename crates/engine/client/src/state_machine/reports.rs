@@ -50,7 +50,8 @@ pub(super) struct ReportOutbox {
     last_number: u64,
     /// How many items nodes have answered. Items are sent in their order.
     answered_items: u64,
-    /// A flush waits until this many are answered, so these go out without a pause.
+    /// Until this many are answered, items go out without a pause: a flush waits for them, or they
+    /// had no room in a report.
     urgent_items: u64,
     /// The earliest time for an early report. It is far away while nodes ask for fewer reports.
     early_from_ms: u64,
@@ -156,6 +157,7 @@ impl ClientMachine {
         report.next_try_ms = now_ms + REPORT_RETRY_DELAY_MS;
         let Some(answer) = answer else { return true };
         let is_early = report.is_early;
+        let was_full = report.items.len() == ITEMS_PER_REQUEST_MAX;
         self.reports.answered_items += report.items.len() as u64;
         let interval_ms = match answer {
             ReportAnswer::Counted(ReportResponse { uncounted, next_after_ms }) => {
@@ -177,10 +179,13 @@ impl ClientMachine {
         if is_throttled {
             self.reports.early_from_ms = now_ms + interval_ms;
         }
-        if self.reports.pending_items.len() >= ITEMS_PER_REQUEST_MAX {
-            // The pending items already fill another report.
-            self.reports.next_report_ms = now_ms;
-        } else if is_throttled || !is_early {
+        let pending = self.reports.pending_items.len();
+        if was_full || pending >= ITEMS_PER_REQUEST_MAX {
+            // What had no room follows at once. The usage of running calls waits for its turn: a
+            // busy engine has more of it at each answer.
+            self.reports.urgent_items = self.reports.answered_items + pending as u64;
+        }
+        if is_throttled || !is_early {
             // An early report must not postpone the usage of running calls again and again.
             self.reports.next_report_ms = now_ms + interval_ms;
         }

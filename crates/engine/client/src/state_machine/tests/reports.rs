@@ -63,3 +63,28 @@ fn a_flush_completes_although_new_usage_keeps_coming() {
     machine.on_call_ended(3, report.id, Ok(answer));
     assert_eq!(machine.poll_flush(3, &mut barrier), Some(true));
 }
+
+#[test]
+fn usage_that_has_no_room_follows_at_once_and_new_usage_waits() {
+    for (calls, next_after_ms, expected) in
+        [(2_049, 10_000, &[1_024, 1_024, 1][..]), (1_025, 60_000, &[1_024, 1])]
+    {
+        let mut machine = machine_with_nodes(1);
+        let keys: Vec<_> = (0..calls).map(|_| begin_call(&mut machine, 0, "long")).collect();
+        machine.tick(10_000);
+        let mut sizes = Vec::new();
+        for now_ms in 10_001..10_006 {
+            for key in &keys {
+                add_recognitions(&machine, *key, 1);
+            }
+            for call in take_calls(&mut machine) {
+                let RpcItems::Report { items, .. } = &call.items else { continue };
+                sizes.push(items.len());
+                let response = ReportResponse { uncounted: Vec::new(), next_after_ms };
+                let answer = RpcAnswers::Report(ReportAnswer::Counted(response));
+                machine.on_call_ended(now_ms, call.id, Ok(answer));
+            }
+        }
+        assert_eq!(sizes, expected);
+    }
+}
