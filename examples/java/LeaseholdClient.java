@@ -50,6 +50,8 @@ public final class LeaseholdClient implements AutoCloseable {
     private final Queue<ReportItem> unreported = new ConcurrentLinkedQueue<>();
     private ReportRequest report;                            // null if all reports were answered
     private long reportNumber;
+    private long collectedAt = now();
+    private long workSince;                                  // no unreported work is older
     private long nextReportAt = now() + REPORT_MS;
 
     /** The addresses are HOST:PORT. Begin with the nodes of the engine's own site. */
@@ -328,6 +330,8 @@ public final class LeaseholdClient implements AutoCloseable {
     private void sendReport() {
         if (now() >= nextReportAt || isClosing) {
             nextReportAt = now() + REPORT_MS;
+            if (unreported.isEmpty()) workSince = collectedAt;
+            collectedAt = now();
             for (License license : licenses) {
                 boolean isReturned = license.isReturned;
                 ReportItem work = license.takesReports ? license.takeWork() : NO_WORK;
@@ -342,6 +346,7 @@ public final class LeaseholdClient implements AutoCloseable {
                     .addAllItems(unreported.stream().limit(MAX_ITEMS).toList()).build();
         }
         Node node = next(null);
+        report = report.toBuilder().setAgeMs(now() - workSince).build();
         ReportResponse response = ask(node, stub -> stub.report(report));
         // INVALID_ARGUMENT means that no node will ever accept this report.
         if (response == null && !node.failure.startsWith("INVALID_ARGUMENT")) return;

@@ -26,7 +26,7 @@ const definition = protoLoader.loadSync(PROTO, { longs: Number, enums: String, d
 const { Licensing } = /** @type {any} */ (grpc.loadPackageDefinition(definition)).leasehold.v1;
 
 const MOST_ITEMS = 1024; // in one request
-const REPORT_MS = 10_000; // between reports, unless a node asks for more
+const REPORT_MS = 10_000; // between reports, unless a node asks for a longer pause
 
 const CHANNEL_OPTIONS = {
   // Pings find a dead connection before a request needs it.
@@ -59,6 +59,7 @@ class LeaseholdClient {
   #engineInstance = randomBytes(16); // names this process for the nodes
   #reports = 0;
   #nextReportAt = now() + REPORT_MS;
+  #roundBeganAt = now(); // work that no report has taken is younger
   #reporting = Promise.resolve();
 
   /**
@@ -187,6 +188,8 @@ class LeaseholdClient {
   #report() {
     this.#nextReportAt = Infinity; // until this round has ended
     this.#reporting = this.#reporting.then(async () => {
+      const workSince = this.#roundBeganAt;
+      this.#roundBeganAt = now();
       let waitMs = REPORT_MS;
       // Each license once: in a busy engine, there is new work whenever a node has answered.
       const worked = [...this.#licenses].filter((license) => license.hasReport);
@@ -195,7 +198,7 @@ class LeaseholdClient {
         const report = { engineInstance: this.#engineInstance, number: ++this.#reports, items };
         // Repeat the same report until a node has answered: the cluster counts each number once.
         await this.#askAll(Infinity, async (node) => {
-          const response = await node.ask('Report', report);
+          const response = await node.ask('Report', { ...report, ageMs: now() - workSince });
           waitMs = response?.nextAfterMs || REPORT_MS;
           return response;
         });

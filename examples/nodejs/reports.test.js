@@ -8,7 +8,7 @@ const { test } = require('node:test');
 const { setImmediate: settle } = require('node:timers/promises');
 const { LeaseholdClient } = require('./leasehold-client.js');
 
-/** A client with running calls, and the number of items in each report that its node has got. */
+/** A client with running calls, and the size and age of each report that its node has got. */
 async function start(context, { calls, nextAfterMs = 10_000, duringReport = () => {} }) {
   let ms = 0;
   const timers = [];
@@ -18,11 +18,13 @@ async function start(context, { calls, nextAfterMs = 10_000, duringReport = () =
   });
   const client = new LeaseholdClient(['node-1:7400']);
   const reports = [];
-  client.nodes[0].ask = async (method, { items }) => {
+  const ages = [];
+  client.nodes[0].ask = async (method, { items, ageMs }) => {
     const granted = { receipt: Buffer.from('receipt'), takesReports: true, validForMs: 3_600_000 };
     if (method !== 'Report') return { answers: [{ granted }] };
     reports.push(items.length);
-    duringReport();
+    ages.push(ageMs);
+    await duringReport();
     return { nextAfterMs };
   };
   const checkout = () => client.checkout({ 'asr.tier1': 1 });
@@ -36,7 +38,7 @@ async function start(context, { calls, nextAfterMs = 10_000, duringReport = () =
       await settle();
     }
   };
-  return { client, reports, work, workFor };
+  return { client, reports, ages, work, workFor };
 }
 
 test('work that is done during a report waits for the next round', async (context) => {
@@ -49,11 +51,18 @@ test('work that is done during a report waits for the next round', async (contex
 });
 
 test('only the last report comes sooner than a busy node asks', async (context) => {
-  const { client, reports, workFor } = await start(context, { calls: 1, nextAfterMs: 60_000 });
-  await workFor(69);
-  assert.equal(reports.length, 1);
-  await workFor(2);
-  assert.equal(reports.length, 2);
+  const { client, ages, workFor } = await start(context, { calls: 1, nextAfterMs: 60_000 });
+  await workFor(71);
   await client.close();
-  assert.equal(reports.length, 3);
+  assert.deepEqual(ages, [10_000, 60_000, 1000]);
+});
+
+test('no rounds pile up behind a report that waits for its answer', async (context) => {
+  let answer;
+  const answered = new Promise((resolve) => (answer = resolve));
+  const { reports, workFor } = await start(context, { calls: 1, duringReport: () => answered });
+  await workFor(30);
+  answer();
+  await workFor(5);
+  assert.deepEqual(reports, [1]);
 });

@@ -127,6 +127,9 @@ class Client:
         self._reports = 0  # how many there have been
         self._open_report: v1.ReportRequest | None = None  # sent, and not answered yet
         self._next_report = now() + 10
+        self._due: list[License] = []  # whose work this round of reports still has to take
+        self._round_began = now()
+        self._work_since = now()  # no work of this round is older
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
@@ -308,8 +311,12 @@ class Client:
         report, self._open_report = self._open_report, None
         if report is None:
             with self._lock:
-                ready = [it for it in self._work if it.takes_reports][:MAX_ITEMS]
-                if not ready or (now() < self._next_report and not self._closing.is_set()):
+                if not self._due and (now() >= self._next_report or self._closing.is_set()):
+                    self._due = [it for it in self._work if it.takes_reports]
+                    self._work_since, self._round_began = self._round_began, now()
+                ready = [it for it in self._due[:MAX_ITEMS] if it in self._work]
+                del self._due[:MAX_ITEMS]
+                if not ready:
                     return
                 items = [self._work.pop(it) for it in ready]
             for license, item in zip(ready, items, strict=True):
@@ -318,11 +325,11 @@ class Client:
             report = v1.ReportRequest(engine_instance=self._engine, number=self._reports)
             report.items.extend(items)
         for node in self._in_order():
+            report.age_ms = int((now() - self._work_since) * 1000)
             response = self._ask(node, "Report", report)
             if response is not None:
                 for it in response.uncounted:
                     log.error("this work is not counted: %s %s", it.feature, it.reason)
-                if len(report.items) < MAX_ITEMS:  # otherwise there may be more to report now
-                    self._next_report = now() + response.next_after_ms / 1000
+                self._next_report = now() + response.next_after_ms / 1000
                 return
         self._open_report = report

@@ -1,6 +1,6 @@
 //! Tests of the example clients in `examples`, which people copy into their engines.
 //!
-//! Each test runs an example program against three nodes, and injects faults into one node after
+//! Most tests run an example program against three nodes, and inject faults into one node after
 //! another. No call may lose its license, and the cluster must count exactly the recognitions that
 //! the engines have done.
 
@@ -102,7 +102,7 @@ impl ExampleEngine {
     }
 }
 
-pub(crate) fn example_folder(language: &str) -> PathBuf {
+fn example_folder(language: &str) -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(3).unwrap();
     root.join("examples").join(language)
 }
@@ -113,7 +113,7 @@ pub(crate) fn is_prepared(tool: &str) -> bool {
 }
 
 /// Where `examples/LANGUAGE/run --prepare` has installed what the engine needs.
-pub(crate) fn prepared_folder(tool: &str) -> Option<PathBuf> {
+fn prepared_folder(tool: &str) -> Option<PathBuf> {
     let cache = std::env::var_os("XDG_CACHE_HOME")
         .map(PathBuf::from)
         .or_else(|| std::env::home_dir().map(|home| home.join(".cache")));
@@ -191,6 +191,35 @@ async fn an_engine_in_javascript_keeps_its_calls_and_its_bill() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_engine_in_java_keeps_its_calls_and_its_bill() {
     assert_calls_and_billing_briefly("java").await;
+}
+
+#[test]
+fn a_busy_engine_in_python_reports_as_often_as_nodes_ask() {
+    assert_unit_tests_pass("python", |prepared| {
+        let mut python = Command::new(prepared.join("venv/bin/python"));
+        python.args(["-B", "test_reports.py"]);
+        python
+    });
+}
+
+#[test]
+fn a_busy_engine_in_javascript_reports_as_often_as_nodes_ask() {
+    assert_unit_tests_pass("nodejs", |prepared| {
+        let mut node = Command::new("node");
+        node.arg("reports.test.js").env("NODE_PATH", prepared.join("node_modules"));
+        node
+    });
+}
+
+/// Runs a command in the example's folder. `command` gets the [`prepared_folder`].
+fn assert_unit_tests_pass(language: &str, command: impl FnOnce(&Path) -> Command) {
+    let Some(prepared) = prepared_folder(&format!("{language}-example")) else {
+        println!("skipped: run `examples/{language}/run --prepare` first, as `make test` does");
+        return;
+    };
+    let output = command(&prepared).current_dir(example_folder(language)).output().unwrap();
+    let printed = [output.stdout, output.stderr].concat();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&printed));
 }
 
 /// All three engines at once, with long and with short calls.

@@ -1,15 +1,14 @@
 //! The JavaScript example client keeps its calls while a node is killed, all certificates are
 //! replaced by those of a new CA, and all nodes restart. `ExampleEngine::finish` asserts that no
-//! call has lost its license. The client's own tests run here, too.
+//! call has lost its license.
 
 use std::path::Path;
-use std::process::Command;
 
 use leasehold_cluster_tests::{Cluster, ClusterSettings, sleep_checkout_ttl};
 use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
 use leasehold_transport::{Identity, Role};
 
-use crate::examples::{ENTITLED, ExampleEngine, example_folder, prepared_folder};
+use crate::examples::{ENTITLED, ExampleEngine};
 use crate::renewed_certificates::write_certificate;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -52,21 +51,6 @@ async fn calls_of_engines_in_javascript_outlive_restarts_a_kill_and_all_certific
 
     let summary = engine.finish();
     assert_eq!(summary.moved, 10, "every call moved to another node");
-}
-
-#[test]
-fn a_busy_engine_in_javascript_reports_as_often_as_nodes_ask() {
-    let Some(prepared) = prepared_folder("nodejs-example") else {
-        println!("skipped: run `examples/nodejs/run --prepare` first, as `make test` does");
-        return;
-    };
-    let output = Command::new("node")
-        .arg(example_folder("nodejs").join("reports.test.js"))
-        .env("NODE_PATH", prepared.join("node_modules"))
-        .output()
-        .unwrap();
-    let printed = [output.stdout, output.stderr].concat();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&printed));
 }
 
 fn write_engine_certificate(certs: &Path, ca: &CertificateAuthority) {
