@@ -1,5 +1,5 @@
 //! What the grantor writes into its [activity log](leasehold_messages::activity): the units that calls use, and
-//! the calls that licensing has failed. Nothing here decides who gets a license.
+//! the calls that licensing has failed. No promise of safety rests on it: only soft caps go by these counts.
 //!
 //! Units are *in use* while a call may use them at this node. The grantor holds more than that back
 //! for safety: the old units of a call that has switched sets or nodes, and those of a checkout

@@ -83,7 +83,7 @@ pub(crate) enum CheckoutState {
     Ended,
 }
 
-/// Whether a checkout counts as in use. This is only for operators.
+/// Whether a checkout counts as in use. This is only for operators and soft caps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CheckoutUsage {
     InUse,

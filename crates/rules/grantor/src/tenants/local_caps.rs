@@ -102,7 +102,13 @@ impl Grantor {
     }
 
     fn room_under_cap(&self, pool: PoolId) -> u64 {
-        let cap = self.catalog.policy().caps().get(&pool);
-        cap.map_or(0, |cap| cap.units.get()).saturating_sub(self.units_under_cap(pool))
+        let policy = self.catalog.policy();
+        // A call that has changed sites leaves its checkout here until that expires. Only a strict cap counts it.
+        let used = if policy.is_soft_cap(pool) {
+            self.sum_under_cap(pool, &[&self.tenants_in_use])
+        } else {
+            self.units_under_cap(pool)
+        };
+        policy.caps().get(&pool).map_or(0, |cap| cap.units.get()).saturating_sub(used)
     }
 }

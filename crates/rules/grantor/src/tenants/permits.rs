@@ -198,15 +198,20 @@ impl Grantor {
         self.units_under_cap(pool).saturating_sub(self.permits.staying(pool))
     }
 
-    /// The units of this node's checkouts that count toward a cap. In doubt, a unit counts.
+    /// The units of this node's checkouts that count toward a cap.
     pub(super) fn units_under_cap(&self, pool: PoolId) -> u64 {
+        self.sum_under_cap(pool, &[self.checkouts.by_tenant(), &self.permits.doubtful_units])
+    }
+
+    /// The units in `accounts` that count toward a cap. In doubt, a unit counts.
+    pub(super) fn sum_under_cap(&self, pool: PoolId, accounts: &[&TenantUnits]) -> u64 {
         let Some(cap) = self.catalog.policy().caps().get(&pool) else { return 0 };
         let counts = |licenses: PoolId| {
             self.catalog.spec(licenses).is_none_or(|spec| cap.features.matches(&spec.feature))
         };
-        let running = self.checkouts.by_tenant().of(cap.tenant);
-        running
-            .chain(self.permits.doubtful_units.of(cap.tenant))
+        accounts
+            .iter()
+            .flat_map(|account| account.of(cap.tenant))
             .filter(|(licenses, _)| counts(*licenses))
             .fold(0, |sum, (_, units)| sum.saturating_add(units))
     }

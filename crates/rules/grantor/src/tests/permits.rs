@@ -2,13 +2,15 @@
 
 use leasehold_ledger::TenantCommand;
 use leasehold_ledger::command::Command;
-use leasehold_ledger::id::{PoolId, TenantId};
+use leasehold_ledger::id::{NodeId, PoolId, TenantId};
 use leasehold_ledger::policy::Policy;
 use leasehold_ledger::testing::fixture::*;
 use leasehold_messages::Recall;
+use leasehold_messages::activity::{ActivityRequest, StaleCopy};
 use serde_json::json;
 
 use super::harness::*;
+use super::operators::read_activity;
 use crate::message::GrantorResponse;
 use crate::receipt::ReceiptLine;
 
@@ -75,12 +77,43 @@ fn a_reclaimed_call_frees_its_permit_only_with_a_proof() {
     }
 }
 
+#[test]
+fn a_call_that_continues_at_another_node_leaves_room_under_a_soft_cap() {
+    for (is_soft, has_left) in [(true, true), (true, false), (false, true)] {
+        let mut node = node_with_strict_or_soft_caps(is_soft);
+        node.checkout(1, &[("cpa", 1)]);
+        node.advance(10);
+        let checkout = decode_receipt(&node.expect_granted(1, &[("cpa", 1)])).checkout;
+        node.advance(2_000);
+        let copy = has_left.then_some(StaleCopy { checkout, continued_at: NodeId(2), ago_ms: 500 });
+        let stale_copies = Vec::from_iter(copy);
+        read_activity(&mut node, ActivityRequest { stale_copies, ..Default::default() });
+        // Without a leader, the node enforces a soft cap alone.
+        node.is_connected = false;
+        node.advance(3_000);
+        let [first, second] = [2, 3].map(|request| {
+            let ticket = node.checkout(request, &[("cpa", 1)]);
+            node.advance(500);
+            matches!(node.answer(ticket), Some(GrantorResponse::Granted { .. }))
+        });
+        assert_eq!((first, second), (is_soft && has_left, false), "soft: {is_soft}");
+    }
+}
+
 fn node_with_caps_of_one() -> GrantorFixture {
+    node_with_strict_or_soft_caps(false)
+}
+
+fn node_with_strict_or_soft_caps(is_soft: bool) -> GrantorFixture {
     let sets = vec![production_set("all", &[("cpa", 9), ("tts", 9)])];
     let mut node = GrantorFixture::without_lease(sets);
     let mut ledger = at_tenants_level(node.replica.ledger.clone());
     let tenants = json!({"default": {"cap": {"cpa": 1, "tts": 1}}});
-    let policy = Policy { tenants: serde_json::from_value(tenants).unwrap() };
+    let mut policy = Policy { tenants: serde_json::from_value(tenants).unwrap() };
+    if is_soft {
+        ledger = at_claims_level(ledger);
+        policy.tenants.values_mut().for_each(|rules| rules.has_soft_caps = true);
+    }
     apply_ok(&mut ledger, &Command::Tenants(TenantCommand::SetPolicy { after: 0, policy }));
     node.replica.install(ledger, node.now().steady);
     node.deliver_catalog();
