@@ -1,4 +1,4 @@
-# To be sourced by `write` and `read`: a folder with three machines, their operator and their vendor.
+# To be sourced by `write` and `read`: a folder with machines, their operator and their vendor.
 # shellcheck shell=bash
 repository=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 # shellcheck source=tests/support/wait.sh
@@ -13,6 +13,7 @@ programs=$(realpath "${1:?the folder of the programs is missing}")
 archive=$(realpath "${2:?the archive is missing}")
 work=$(mktemp -d)
 declare -A processes
+machines=(1 2 3)
 
 finish() {
     local code=$?
@@ -30,6 +31,13 @@ set_clock() { # TIME
         "LD_PRELOAD=/usr/\$LIB/faketime/libfaketimeMT.so.1" FAKETIME_DONT_FAKE_MONOTONIC=1
         "FAKETIME=$(printf %+d $(($(date --utc --date "$1" +%s) - EPOCHSECONDS)))"
     )
+}
+
+# A second installation, with one machine at each of two sites, and a vendor of its own.
+enter_two_sites() {
+    mkdir -p two-sites
+    cd two-sites || exit
+    machines=(1 2)
 }
 
 # The operator and the engine use the first machine.
@@ -95,7 +103,7 @@ shows() { # JQ-CONDITION ARGUMENT...
 
 await_nodes() {
     local machine
-    for machine in 1 2 3; do
+    for machine in "${machines[@]}"; do
         await curl --silent --fail-with-body --noproxy '*' "http://$NETWORK.$machine:11403/readyz"
     done
 }

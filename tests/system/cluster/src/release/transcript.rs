@@ -176,6 +176,8 @@ const VOLATILE_PATHS: &[&str] = &[
     ".nodes.highest_level",
     ".nodes.highest",
     ".callers.age_s",
+    // It counts the last ten minutes.
+    ".callers.granted",
     // The outage lasts from the recording until the test.
     "outages.duration_s",
     "outages.until",

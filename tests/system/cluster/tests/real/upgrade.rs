@@ -1,6 +1,6 @@
 //! A rolling upgrade from the newest release to the current build, with a rollback. It covers a
 //! cluster and the vendor's License Node, while engines with the SDKs of both versions make calls.
-//! No call may be lost, and no usage billed twice. Once the format level is raised, a restart may
+//! No call may be lost, and no usage billed twice. From format level 4 on, a restart may
 //! deny no caller while a unit is free, at 70, 90 or 100 % load or in an overload.
 //!
 //! After an upgrade from 0.2.0, a cluster gets the certificate for engines that verify their vendor.
@@ -78,7 +78,7 @@ async fn an_upgrade_and_a_rollback_lose_no_call_and_bill_nothing_twice() {
             (2, &new_program),
             (3, &new_program),
         ] {
-            callers.restart_below_level_4(&mut cluster, id, version).await;
+            restart(&mut cluster, id, version, &use_log).await;
         }
         // Operators may still have the release's program on their own machines.
         for line in ["status", "set list", "node list", "failover status", "usage totals", "events"]
@@ -91,7 +91,7 @@ async fn an_upgrade_and_a_rollback_lose_no_call_and_bill_nothing_twice() {
         run_admin(&mut cluster, 1, &["cloud", "sync"]).await;
         if round < rounds {
             for id in 1..=3 {
-                callers.restart_below_level_4(&mut cluster, id, &old_program).await;
+                restart(&mut cluster, id, &old_program, &use_log).await;
             }
         }
     }
@@ -247,7 +247,7 @@ impl JudgedCallers {
         run_admin(cluster, 1, &["cluster", "level", "--raise"]).await;
         self.judge.wait_out_excuses().await;
         let use_log = self.phone_lines.use_log();
-        println!("below format level 4: {}", denials_by_load(use_log, self.level_from_ms..));
+        println!("before the level was raised: {}", denials_by_load(use_log, self.level_from_ms..));
         // The load is lower while the lines of denied callers are idle.
         let timeout = Duration::from_millis(LONG_CALL_MS.1) + TIMEOUT;
         wait_for_running_calls(use_log, LINE_COUNT, timeout).await;
