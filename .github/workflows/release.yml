@@ -34,6 +34,8 @@ jobs:
         with:
           init-shell: none
       - run: make dist packages MACHINE=aarch64
+      # A release has only files, and the Maven repository is a folder.
+      - run: tar -czf "target/packages/leasehold-maven-${GITHUB_REF_NAME#v}.tar.gz" -C target/packages maven
       - uses: softprops/action-gh-release@v2
         with:
           fail_on_unmatched_files: true
