@@ -2,21 +2,24 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo docs screenshot build dist packages ivr sbom check test lint slow sim chaos bench record tools \
-	ci release-check release-check-matrix quick-lint test-packages programs test-programs test-tools
+.PHONY: help demo docs screenshot build dist packages ivr sbom check test system-test lint slow sim chaos bench record tools \
+	ci release-check release-check-matrix quick-lint test-packages programs test-programs test-tools \
+	system-test-plan long-tests
 # Tests that measure time must not run beside a build.
 .NOTPARALLEL:
 
-# Where rustup puts cargo; the shells of services and containers often lack it.
-export PATH := $(PATH):$(HOME)/.cargo/bin
+# Where rustup puts cargo; the shells of services and containers often lack it. Debian gives the others only to root.
+export PATH := $(PATH):$(HOME)/.cargo/bin:/usr/sbin:/sbin
+# These three targets build wherever cargo is told to. The scripts of the others expect the folder `target`.
+ifneq ($(filter-out demo test tools,$(MAKECMDGOALS)),)
+unexport CARGO_TARGET_DIR CARGO_BUILD_TARGET_DIR
+endif
 
-# Passed to `leasehold demo`, to nextest and to simulations: make demo ARGS=--keep
+# Passed to `leasehold demo`, to tests and to simulations: make demo ARGS=--keep
 ARGS ?=
-# The seeds of the simulator in `make test`.
-TEST_SEEDS ?= 2000
-# The threads of nextest in `make test`. A cluster takes one, and a test that computes takes four.
-TEST_THREADS ?= $$(scripts/make/test-threads)
-# How many minutes `make chaos` runs, and the seed of its faults.
+# The seeds of the simulator in `make system-test`.
+TEST_SEEDS ?= 300
+# How many minutes `make chaos` and each stage of `make sim` run, and the seed of the former.
 MINUTES ?= 30
 SEED ?= 1
 # The commit that `make record` records.
@@ -29,14 +32,18 @@ REVISION ?= 1
 ADDED_MACHINE := $(if $(filter command line,$(origin MACHINE)),$(MACHINE))
 
 # `scenes` is a part of `chaos`, and `traces` has no verdict.
-RELEASE_CHECKS = lint test demo docs dist $(filter-out scenes traces,$(call names,scripts/make/slow.mk scripts/make/sim.mk)) chaos bench
+RELEASE_CHECKS = lint test system-test demo docs dist $(filter-out scenes traces,$(call names,scripts/make/slow.mk scripts/make/sim.mk)) chaos bench
 
 STAGE := @scripts/make/stage
 # For what users run: see .cargo/config.toml.
 RELEASE_CARGO := env AWS_LC_SYS_NO_JITTER_ENTROPY=0 cargo
+UNDER_LOAD := --config .cargo/under-load.toml
+# The test programs with `test = false`, which `cargo test` and `--tests` leave out.
+SYSTEM_TEST_PROGRAMS := --test={real,attacks,seeds,exhaustive}
+SYSTEM_TESTS := scripts/make/system-tests $(if $(ARGS),--no-tests warn)
 
 help: ## List the targets
-	@sed -nE 's/^([a-z-]+):.*## (.*)/  make \1\t\2/p' Makefile | expand -t 17
+	@sed -nE 's/^([a-z-]+):.*## (.*)/  make \1\t\2/p' Makefile | expand -t 22
 	@echo; echo "make slow T=NAME"; $(call list,scripts/make/slow.mk)
 	@echo; echo "make sim T=NAME"; $(call list,scripts/make/sim.mk)
 
@@ -51,7 +58,9 @@ screenshot: test-packages programs ## Take the README's picture of a failover in
 	$(STAGE) "font" scripts/setup screenshot
 	$(STAGE) "screenshot" tests/system/dashboard/run --picture
 
-build: tools ## Build the programs as users run them, into target/release
+build: ## Build the programs as users run them, into target/release
+	$(STAGE) "tools" scripts/setup build
+	@scripts/build/rocksdb release >/dev/null
 	$(STAGE) "build" $(RELEASE_CARGO) build --locked --release --package leasehold --package leasehold-license-node --bins
 
 dist: $(if $(PROGRAMS),,build) ## Build .deb, .rpm, tarball, image, chart and SBOMs, into target/dist (PROGRAMS=DIR REVISION=1)
@@ -74,29 +83,37 @@ check: tools ## After a change: formatting, clippy, in-process tests of the chan
 	$(STAGE) "tools" scripts/setup check
 	@scripts/check $(BASE)
 
-test: test-tools ## Show that each part works (ARGS=partitions runs those with this in their name)
+test: ## Show that it works: the tests within one process, and a failover of real nodes (ARGS=WORD selects by name)
+	$(STAGE) "tools" scripts/setup test
+	@scripts/build/rocksdb debug >/dev/null
 	$(STAGE) "manual" scripts/lint/check-manual
 	$(STAGE) "serialized names" scripts/lint/check-serialized-names
-	$(STAGE) "the runner of release-check" tests/system/release-check
 	$(STAGE) "examples in the documentation" cargo test --locked --doc --quiet --package leasehold-client
-	$(STAGE) "tests" env LEASEHOLD_SIM_SEEDS=$(TEST_SEEDS) NEXTEST_TEST_THREADS=$(TEST_THREADS) \
-		scripts/tools/test-tools scripts/tools/nextest --workspace $(ARGS)
+	$(STAGE) "tests" scripts/test $(ARGS)
+
+system-test: system-test-plan test-packages long-tests test-tools ## Clusters under faults, all SDKs, proxies, PostgreSQL and a browser (ARGS=WORD)
+	$(STAGE) "the runner of release-check" tests/system/scripts/release-check
+	$(STAGE) "the choice of RocksDB" tests/system/scripts/rocksdb
+	$(STAGE) "the installer" tests/system/scripts/setup
+	$(STAGE) "system tests" $(SYSTEM_TESTS) $(UNDER_LOAD) --workspace $(SYSTEM_TEST_PROGRAMS) $(ARGS)
 	$(STAGE) "the License Node's tests on PostgreSQL" scripts/tools/with-postgres \
-		scripts/tools/nextest --workspace --profile postgres --run-ignored all --no-tests pass $(ARGS)
+		$(SYSTEM_TESTS) $(UNDER_LOAD) --profile postgres --run-ignored all \
+		--package=leasehold-{office,license-node,cluster-tests} --lib --bin=license-node --test={commands,real} $(ARGS)
 
 lint: quick-lint ## Formatting, clippy, crate arrows, shape, docs, dependencies: all without a warning
 	$(STAGE) "dependencies" scripts/lint/check-dependencies
 	$(STAGE) "deploy" deploy/check
 	$(STAGE) "clippy" cargo clippy --locked --workspace --lib --bins --tests --examples -- --deny warnings
+	$(STAGE) "clippy, system tests" cargo clippy --locked --workspace $(SYSTEM_TEST_PROGRAMS) -- --deny warnings
 	$(STAGE) "documentation" env RUSTDOCFLAGS="--deny warnings" \
 		cargo doc --locked --workspace --no-deps
 
-ci: ## What CI runs: the lints that compile no Rust, the tests, and the other lints
+ci: ## What CI runs: the lints that compile no Rust, both kinds of tests, and the other lints
 	$(STAGE) "CI" .ci/run
 
 release-check: ## Before a release: every test, simulation and benchmark, as root, for many hours; it can be continued (T=NAMES)
 	$(if $(filter-out $(RELEASE_CHECKS),$(T)),$(error T=$(T) is unknown. Expected some of: $(RELEASE_CHECKS)))
-	@scripts/release/release-check target/release-check $(or $(T),$(RELEASE_CHECKS))
+	@CI=true scripts/release/release-check target/release-check $(or $(T),$(RELEASE_CHECKS))
 
 slow: ## Run one suite of long tests (T=NAME), or all suites: as root, for hours; some rewrite docs/internals/results
 	@$(call run,scripts/make/slow.mk,$(or $(T),$(call names,scripts/make/slow.mk)))
@@ -138,16 +155,25 @@ release-check-matrix:
 
 tools:
 	$(STAGE) "tools" scripts/setup build
-	@scripts/build/rocksdb-archive >/dev/null
+	@scripts/build/rocksdb debug >/dev/null
 
 programs: tools
-	$(STAGE) "programs" cargo build --locked --workspace
+	$(STAGE) "programs" cargo build --locked $(UNDER_LOAD) --workspace
 
 test-programs: tools
-	$(STAGE) "programs and tests" cargo build --locked --workspace --lib --bins --tests --examples
+	$(STAGE) "programs and tests" cargo build --locked $(UNDER_LOAD) --workspace --lib --bins --examples $(SYSTEM_TEST_PROGRAMS)
+
+system-test-plan:
+	@echo "The system tests install what is missing of this, and start or enable no service:"
+	@echo "  Debian packages        a JDK with gRPC, Node.js, Go, Chromium, PostgreSQL, nginx, HAProxy, Squid, Tinyproxy, small tools"
+	@echo "  in ~/.cache/leasehold  cargo-nextest, Prometheus, and packages from PyPI and npm"
+
+# The tests that `make test` builds, and ignores because they are long or need more.
+long-tests: tools
+	$(STAGE) "long tests" env LEASEHOLD_SIM_SEEDS=$(TEST_SEEDS) $(SYSTEM_TESTS) --workspace --profile long --run-ignored only $(ARGS)
 
 test-packages:
-	$(STAGE) "tools of tests" scripts/setup test
+	$(STAGE) "tools of tests" scripts/setup system-test
 
 test-tools: test-packages test-programs
 	$(STAGE) "SDKs, engines in other languages, Prometheus" scripts/tools/test-tools --prepare

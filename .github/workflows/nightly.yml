@@ -15,7 +15,7 @@ env:
   GIT_CONFIG_VALUE_0: "*"
 
 jobs:
-  # A job may last six hours, so each target has its own.
+  # A job may last six hours, so each target has its own. Each stage of a simulation gets 30 minutes.
   list:
     runs-on: ubuntu-latest
     outputs:

@@ -9,7 +9,7 @@ STOPS ?= 50
 # The default of MINUTES is that of `make chaos`. Other suites have their own.
 minutes_or = $(if $(filter command line,$(origin MINUTES)),$(MINUTES),$(1))
 
-SLOW_PROFILE := scripts/tools/nextest --workspace --profile slow
+SLOW_PROFILE := scripts/tools/nextest $(UNDER_LOAD) --workspace --profile slow
 SLOW_TESTS := $(SLOW_PROFILE) --run-ignored all
 # One test after the other, and each shows what it measures.
 MEASURED_TESTS := $(SLOW_TESTS) --no-capture
@@ -44,7 +44,7 @@ dashboard: test-packages programs ## All pages and twelve incidents in Chromium,
 	$(STAGE) "dashboard" tests/system/dashboard/run --all
 
 endurance: build test-programs ## Long partitions, failing sites, dying leaders and restarts, at full length
-	$(STAGE) "endurance" $(SLOW_PROFILE) --run-ignored only --no-capture \
+	$(STAGE) "endurance" $(SLOW_PROFILE) --run-ignored only --no-capture --test real --test raft \
 		--filterset 'test(/^(autonomy|recovery|single_node|sites|three_nodes|usage)::/)'
 	$(STAGE) "distant sites" $(ON_RELEASE_BUILD) $(MEASURED_TESTS) --test real wan::
 

@@ -6,7 +6,10 @@ repository=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 
 # Stored data has these addresses, so they are the same in each run, and runs take turns.
 NETWORK=127.9.1
-exec 9>"${TMPDIR:-/tmp}/leasehold-formats.lock"
+lock=${TMPDIR:-/tmp}/leasehold-formats.lock
+# Another user may own the file.
+[ -e "$lock" ] || touch "$lock"
+exec 9<"$lock"
 flock 9
 
 programs=$(realpath "${1:?the folder of the programs is missing}")

@@ -79,7 +79,7 @@ class Person:
 @pytest.fixture(scope="session")
 def browser():
     program = shutil.which("chromium") or shutil.which("chromium-browser")
-    assert program, "chromium is not on the PATH: run `scripts/setup test`"
+    assert program, "chromium is not on the PATH: run `scripts/setup system-test`"
     with sync_playwright() as playwright:
         yield playwright.chromium.launch(executable_path=program, args=QUIET)
 

@@ -62,7 +62,7 @@ class Proxy:
         """Starts nginx, or restarts it."""
         self.stop()
         program = shutil.which("nginx") or shutil.which("nginx", path="/usr/sbin")
-        assert program, "nginx is not installed: run `scripts/setup test`"
+        assert program, "nginx is not installed: run `scripts/setup system-test`"
         text = CONFIGURATION.format(site=self.site(directives))
         (self.folder / "nginx.conf").write_text(text)
         command = [program, "-p", self.folder, "-e", "error.log", "-c", "nginx.conf"]

@@ -266,6 +266,7 @@ mod tests {
     /// During a CA rotation, clients trust both CAs. Regression: OpenSSL took the wrong one of the
     /// two, because both have the same name.
     #[test]
+    #[ignore = "needs openssl: make system-test"]
     fn openssl_finds_the_ca_of_a_certificate_among_two_with_the_same_name() {
         let directory = tempfile::tempdir().unwrap();
         let folders = ["old", "new"].map(|name| directory.path().join(name));
@@ -285,6 +286,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs openssl: make system-test"]
     fn a_new_node_gets_a_certificate_from_the_same_ca() {
         for write in [write_development_certificates, write_separate_certificates] {
             let directory = tempfile::tempdir().unwrap();

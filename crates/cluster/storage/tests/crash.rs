@@ -29,6 +29,7 @@ const DIRECTORY_VARIABLE: &str = "LEASEHOLD_CRASH_TEST_DIRECTORY";
 const CHILD_LIFETIME_MS: Range<u64> = 20..220;
 
 #[test]
+#[ignore = "computes for long: make system-test"]
 fn every_acknowledged_entry_survives_a_hundred_kills() {
     let seed = match std::env::var("LEASEHOLD_SEED") {
         Ok(seed) => seed.parse().expect("LEASEHOLD_SEED is a number"),

@@ -169,7 +169,7 @@ const FREQUENT: [&str; 155] = [
     "last renewal brought a new receipt",
 ];
 
-/// Kinds that need as many seeds as `make test` runs.
+/// Kinds that need as many seeds as `make sim` runs.
 const RARE: [&str; 9] = [
     "fault node fenced that is off",
     "late renewal of a checkout that has moved on",
@@ -182,7 +182,7 @@ const RARE: [&str; 9] = [
     "request overtaken by one at another node",
 ];
 
-/// Kinds that need as many seeds as `make sim` runs.
+/// Kinds that need `make sim SEEDS=100000`.
 const RAREST: [&str; 6] = [
     "renewal failed: the node was busy, and the call had time to get its own units",
     "denied request_reused",

@@ -85,8 +85,8 @@ pub use coverage::{missing_kinds, unknown_kinds};
 pub use event_counts::EventCounts;
 pub use mutation::Mutation;
 pub use runner::{
-    MAX_SEEDS, SeedReport, SeedsSummary, digest, find_detecting_seed, run, run_many,
-    run_metering_many, run_tenants_many, run_traced, run_two_sites_many,
+    MAX_SEEDS, SeedProgressFn, SeedReport, SeedsSummary, TO_THE_END, digest, find_detecting_seed,
+    run, run_many, run_metering_many, run_tenants_many, run_traced, run_two_sites_many,
 };
 pub use tenants::FIRST_TENANT_SEED;
 pub use two_sites::FIRST_TWO_SITE_SEED;

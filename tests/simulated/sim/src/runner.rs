@@ -3,7 +3,7 @@
 //! program `leasehold-sim` and the tests call these functions.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -50,8 +50,12 @@ pub struct SeedsSummary {
     pub failures: Vec<SeedReport>,
 }
 
-/// Called after each seed, with its report and the summary of all seeds so far.
-pub(crate) type SeedProgressFn<'a> = &'a (dyn Fn(&SeedReport, &SeedsSummary) + Sync);
+/// Called after each seed, with its report and the summary of all seeds so far. After a `Break`,
+/// that core begins no further seed.
+pub type SeedProgressFn<'a> = &'a (dyn Fn(&SeedReport, &SeedsSummary) -> ControlFlow<()> + Sync);
+
+/// Shows no progress, and lets all seeds run.
+pub const TO_THE_END: SeedProgressFn<'static> = &|_, _| ControlFlow::Continue(());
 
 /// If this many seeds don't detect a mutation, it has survived. All known mutations need far fewer.
 pub const MAX_SEEDS: u64 = 2_000;
@@ -186,8 +190,7 @@ pub(crate) fn run_each(
         let report = run(seed);
         let mut summary = summary.lock().unwrap_or_else(PoisonError::into_inner);
         summary.add(&report);
-        on_progress(&report, &summary);
-        summary.failures.len() < MAX_FAILURES
+        on_progress(&report, &summary).is_continue() && summary.failures.len() < MAX_FAILURES
     });
     summary.into_inner().unwrap_or_else(PoisonError::into_inner)
 }

@@ -29,6 +29,7 @@ mod engine_log;
 mod engines;
 mod enrolled;
 mod http;
+pub mod manual;
 mod namespaces;
 mod network;
 mod operator;
@@ -48,7 +49,7 @@ pub use assertions::{
 };
 pub use cli::{CliOutput, run_admin, run_cli, run_engine_cli, run_engine_cli_as, run_offline_cli};
 pub use cluster::Cluster;
-pub use command::run_command;
+pub use command::{assert_installed, compile_preload_library, run_command};
 pub use denials::{DenialBound, DenialJudge, RESUMPTION_MS};
 pub use disk::LoopDisk;
 pub use engines::{CallPattern, CheckoutErrorLog, CheckoutWaits, EngineGroup};

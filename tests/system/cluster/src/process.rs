@@ -38,8 +38,9 @@ pub struct StartupFailure {
     pub stderr: String,
 }
 
-/// The path of the `leasehold` under test. `LEASEHOLD_PROGRAM` names it. By default, it is the one
-/// in the folder of this test or program, or in the folder above.
+/// The path of the `leasehold` under test. `LEASEHOLD_PROGRAM` names it. By default, it lies beside
+/// this package's programs, whose paths cargo tells its tests. Without cargo, it is the nearest one
+/// in the folders above this test or program.
 ///
 /// # Panics
 /// If no `leasehold` was built there.
@@ -48,14 +49,14 @@ pub fn leasehold_program() -> PathBuf {
     if let Some(program) = std::env::var_os("LEASEHOLD_PROGRAM") {
         return program.into();
     }
-    let current_exe = std::env::current_exe().expect("a running program has a path");
-    // target/<profile>/deps/<test>, or target/<profile>/<program>.
-    let candidates =
-        current_exe.ancestors().skip(1).take(2).map(|directory| directory.join("leasehold"));
-    let program = candidates.into_iter().find(|path| path.is_file());
-    program.unwrap_or_else(|| {
-        panic!("no leasehold beside {}: run `cargo build`", current_exe.display())
-    })
+    let neighbor = match std::env::var_os("CARGO_BIN_EXE_leasehold-record") {
+        Some(path) => path.into(),
+        None => std::env::current_exe().expect("a running program has a path"),
+    };
+    let mut candidates = neighbor.ancestors().skip(1).map(|folder| folder.join("leasehold"));
+    let program = candidates.find(|path| path.is_file());
+    program
+        .unwrap_or_else(|| panic!("no leasehold beside {}: run `cargo build`", neighbor.display()))
 }
 
 /// Starts a node that must refuse to run, and returns its error.

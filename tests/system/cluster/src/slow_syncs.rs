@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::cluster::Cluster;
-use crate::command::run_command;
+use crate::command::compile_preload_library;
 
 /// A delay that outlasts every test.
 pub const HANGING_SYNC: Duration = Duration::from_secs(86_400);
@@ -17,9 +17,9 @@ impl Cluster {
     /// # Panics
     /// If the library can't be compiled.
     pub fn preload_sync_delays(&mut self) {
-        let library = self.path("slow_sync.so").display().to_string();
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/real/alerts/slow_sync.c");
-        run_command(&format!("cc -shared -fPIC -o {library} {source} -ldl")).expect("a compiler");
+        let library = self.path("slow_sync.so");
+        compile_preload_library("tests/real/alerts/slow_sync.c", &library);
+        let library = library.display();
         for id in 1..=self.settings.max_node_id {
             let file = format!("SLOW_SYNC_FILE={}", self.sync_delay_file(id).display());
             self.set_launcher(id, vec!["env".to_owned(), format!("LD_PRELOAD={library}"), file]);

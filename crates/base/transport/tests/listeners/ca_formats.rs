@@ -217,6 +217,7 @@ impl<'a> OpensslCa<'a> {
 }
 
 #[tokio::test]
+#[ignore = "needs openssl: make system-test"]
 async fn nodes_operators_and_engines_can_use_certificates_of_common_cas() {
     for profile in &CA_PROFILES {
         let name = profile.name;
@@ -241,6 +242,7 @@ async fn nodes_operators_and_engines_can_use_certificates_of_common_cas() {
 
 /// The steps of a CA rotation in docs/operate/security.md. Both CAs have the same name.
 #[tokio::test]
+#[ignore = "needs openssl: make system-test"]
 async fn a_ca_is_rotated_while_nodes_and_operators_keep_their_connections() {
     for profile in &CA_PROFILES {
         let [old, new] = [OpensslCa::new(profile), OpensslCa::new(profile)];
@@ -280,6 +282,7 @@ async fn a_ca_is_rotated_while_nodes_and_operators_keep_their_connections() {
 
 /// Otherwise a CA that may issue certificates only for some hosts could create administrators.
 #[tokio::test]
+#[ignore = "needs openssl: make system-test"]
 async fn a_name_constrained_ca_creates_no_admins_if_other_cas_are_trusted() {
     let constrained = CaProfile {
         ca_extensions: "basicConstraints=critical,CA:TRUE\nnameConstraints=permitted;DNS:localhost,\
@@ -322,6 +325,7 @@ async fn a_name_constrained_ca_creates_no_admins_if_other_cas_are_trusted() {
 
 /// Files as Windows, editors and other programs write them.
 #[test]
+#[ignore = "needs openssl: make system-test"]
 fn certificate_files_are_read_in_each_common_format_or_the_error_names_the_format() {
     let issuer = OpensslCa::new(&CA_PROFILES[2]);
     let node = issuer.issue("east-1", NODE_SAN);
@@ -370,6 +374,7 @@ fn certificate_files_are_read_in_each_common_format_or_the_error_names_the_forma
 }
 
 #[tokio::test]
+#[ignore = "needs openssl: make system-test"]
 async fn a_revocation_list_is_in_force_whatever_else_the_file_contains() {
     let issuer = OpensslCa::new(&CA_PROFILES[2]);
     let node = issuer.issue("east-1", NODE_SAN);
@@ -406,6 +411,7 @@ async fn a_revocation_list_is_in_force_whatever_else_the_file_contains() {
 }
 
 #[test]
+#[ignore = "needs openssl: make system-test"]
 fn each_certificate_in_a_file_is_found_or_the_error_names_what_is_not_understood() {
     let issuer = OpensslCa::new(&CA_PROFILES[2]);
     issuer.issue("east-1", NODE_SAN);

@@ -763,6 +763,7 @@ async fn a_connection_closes_when_the_clients_certificate_expires() {
 }
 
 #[tokio::test]
+#[ignore = "needs thousands of open files: make system-test"]
 async fn two_thousand_idle_connections_leave_room_for_one_more() {
     let open_files_limit = raise_open_files_limit();
     assert!(
@@ -832,6 +833,7 @@ async fn the_error_of_a_failed_connection_names_the_address() {
 
 /// Corporate CAs often mark the certificate policies as critical.
 #[test]
+#[ignore = "needs openssl: make system-test"]
 fn the_error_names_a_critical_extension_that_can_not_be_checked() {
     let directory = tempfile::tempdir().unwrap();
     let extensions = "certificatePolicies=critical,1.2.3.4\nsubjectAltName=DNS:localhost\n";

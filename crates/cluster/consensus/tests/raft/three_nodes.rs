@@ -55,6 +55,7 @@ async fn three_nodes_keep_working_after_their_leader_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "computes for long: make system-test"]
 async fn a_node_that_needs_purged_entries_gets_a_snapshot() {
     let data_root = TestDataRoot::new();
     let short_log = |node| ConsensusConfig {

@@ -78,6 +78,7 @@ fn a_command_that_fails_has_the_right_exit_code_and_names_the_cause() {
 
 /// Whether a limit is met depends on the machine, so only `make bench` requires that.
 #[test]
+#[ignore = "computes for long: make system-test"]
 fn bench_measures_node_and_echo_and_its_exit_code_follows_the_limits() {
     let output = run(&["bench", "--rounds=1", "--seconds=1", "--concurrency=4", "--output=json"]);
     let error = String::from_utf8_lossy(&output.stderr);

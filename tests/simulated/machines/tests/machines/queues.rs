@@ -344,11 +344,13 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "computes for long: make system-test"]
     fn no_request_waits_for_idle_units_and_equal_ones_are_served_in_order(calls in mixed_calls()) {
         QueueHarness::new(calls).run()?;
     }
 
     #[test]
+    #[ignore = "computes for long: make system-test"]
     fn no_request_waits_much_longer_than_those_at_other_nodes(calls in calls(Just(vec![0]))) {
         QueueHarness::new(calls).run()?;
     }

@@ -62,6 +62,7 @@ fn ratio_of_renewals(mut clusters: [(MeasuredCluster, Vec<Vec<u8>>); 2]) -> f64 
 
 /// The calls of a dead node move to the other node, which reclaims the units of each in the ledger.
 #[test]
+#[ignore = "computes for long: make system-test"]
 fn the_cost_of_a_takeover_grows_with_its_calls_and_not_with_their_square() {
     assert_subquadratic("a takeover", 1_500, |calls| {
         let mut cluster = run_takeover(calls);
@@ -111,6 +112,7 @@ fn frequent_questions_about_allocations_cost_the_same_however_many_calls_have_mo
 /// A dead node keeps its lease for ten seconds. Regression: in that time, the other nodes asked the
 /// ledger and the dead node for each of its calls, again and again.
 #[test]
+#[ignore = "computes for long: make system-test"]
 fn before_the_lease_of_a_dead_node_ends_its_calls_are_requested_only_once() {
     assert_subquadratic("a crash with retrying engines", 1_000, |calls| {
         let mut cluster = MeasuredCluster::new(3, 2, calls as u64);
@@ -128,6 +130,7 @@ fn before_the_lease_of_a_dead_node_ends_its_calls_are_requested_only_once() {
 /// A live node hands its calls over. The ledger forgets these moves when the old receipts have
 /// expired.
 #[test]
+#[ignore = "computes for long: make system-test"]
 fn the_cost_of_hand_overs_grows_with_the_calls_that_move() {
     assert_subquadratic("hand-overs", 1_000, |calls| {
         let mut cluster = MeasuredCluster::new(2, 1, calls as u64);
@@ -155,6 +158,7 @@ fn the_cost_of_hand_overs_grows_with_the_calls_that_move() {
 /// A node can reach the leader, but not the other nodes. So it can't hand its calls over, and the
 /// node that gets them substitutes free units of its own.
 #[test]
+#[ignore = "computes for long: make system-test"]
 fn the_cost_of_substituted_calls_grows_with_their_number() {
     assert_subquadratic("unanswered hand-overs", 1_000, |calls| {
         let mut cluster = MeasuredCluster::new(2, 1, 4 * calls as u64);

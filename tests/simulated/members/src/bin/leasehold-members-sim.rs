@@ -6,14 +6,14 @@
 //! `--seeds A..B` runs many histories, and `--seed N --trace` runs one and prints every event.
 //! `--bug NAME` injects a bug, and the run stops when a history catches it. `--bugs` searches for
 //! the first seed that catches each bug. `--results FILE` does that search after the seeds, and
-//! writes all results to a file.
+//! writes all results to a file. With `--minutes N`, no further seed begins after that time.
 
 #![allow(clippy::print_stdout)] // A program for people.
 
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use leasehold_members_sim::{
@@ -75,6 +75,7 @@ const NOT_COVERED: [&str; 2] = [
 
 fn main() -> anyhow::Result<()> {
     let mut seeds = 0..100;
+    let mut time_limit = Duration::MAX;
     let mut bug = None;
     let mut kinds = KINDS.to_vec();
     let mut is_printed = false;
@@ -92,6 +93,7 @@ fn main() -> anyhow::Result<()> {
                 let seed: u64 = value()?.parse()?;
                 seeds = seed..seed + 1;
             }
+            "--minutes" => time_limit = Duration::from_mins(value()?.parse()?),
             "--bug" => bug = Some(value()?.parse::<InjectedBug>()?),
             "--only" => {
                 let kind = value()?;
@@ -105,24 +107,25 @@ fn main() -> anyhow::Result<()> {
             "--results" => results_path = Some(PathBuf::from(value()?)),
             "--bugs" => return find_bugs().map(drop),
             _ => bail!(
-                "{argument} is unknown: expected --seeds, --seed, --only, --bug, --bugs, --results \
-                 or --trace"
+                "{argument} is unknown: expected --seeds, --seed, --minutes, --only, --bug, --bugs, \
+                 --results or --trace"
             ),
         }
     }
     let started_at = Instant::now();
-    let command = format!("make sim T=members SEEDS={}", seeds.end);
     if bug.is_some() {
         // `run` selects the kind of history that shows the bug.
         kinds = vec![("injected bug", run)];
     }
-    let totals = run_all(seeds, &kinds, bug, is_printed)?;
+    let totals = run_all(seeds.clone(), time_limit, &kinds, bug, is_printed)?;
     let HistoryTotals { histories, committed, acknowledged, granted, .. } = &totals;
     println!(
         "{histories} histories: {committed} entries, {acknowledged} acknowledged writes, {granted} \
          checkouts, no violation"
     );
     let Some(path) = results_path else { return Ok(()) };
+    let command =
+        format!("make sim T=members SEEDS={}", seeds.start + histories / kinds.len() as u64);
     let mutations = find_bugs()?;
     let results = LayerResults::new("members", &command, started_at.elapsed());
     fill_results(results, totals, mutations).write(&path)
@@ -131,19 +134,21 @@ fn main() -> anyhow::Result<()> {
 /// Runs the seeds on all cores, and prints each failure at once.
 fn run_all(
     seeds: Range<u64>,
+    time_limit: Duration,
     kinds: &[(&str, RunHistory)],
     bug: Option<InjectedBug>,
     is_printed: bool,
 ) -> anyhow::Result<HistoryTotals> {
+    let started_at = Instant::now();
     let max_failures = if bug.is_some() { 1 } else { MAX_FAILURES };
     let next_seed = AtomicU64::new(seeds.start);
     let failures = AtomicU64::new(0);
     let run_worker = || {
         let mut totals = HistoryTotals::default();
-        loop {
+        while started_at.elapsed() < time_limit {
             let seed = next_seed.fetch_add(1, Ordering::Relaxed);
             if seed >= seeds.end || failures.load(Ordering::Relaxed) >= max_failures {
-                return totals;
+                break;
             }
             for (name, run_history) in kinds {
                 match run_history(seed, bug, is_printed) {
@@ -155,6 +160,7 @@ fn run_all(
                 }
             }
         }
+        totals
     };
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let mut totals = HistoryTotals::default();

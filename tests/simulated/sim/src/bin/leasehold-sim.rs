@@ -3,7 +3,7 @@
 //! removed on purpose). It can write the results to a file for docs/internals/results. See [`USAGE`].
 
 use std::io::{self, Write};
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::{Mutex, PoisonError};
@@ -13,33 +13,47 @@ use anyhow::Result;
 use leasehold_results::LayerResults;
 use leasehold_sim::crowd::{self, CrowdSize};
 use leasehold_sim::{
-    MAX_SEEDS, Mutation, SeedReport, SeedsSummary, digest, find_detecting_seed, missing_kinds,
+    MAX_SEEDS, Mutation, SeedProgressFn, SeedsSummary, digest, find_detecting_seed, missing_kinds,
     results, run_many, run_metering_many, run_tenants_many, run_traced, run_two_sites_many,
     service, unknown_kinds, vendor, witness,
 };
 
 const USAGE: &str = "usage:
-  leasehold-sim --seeds FIRST..END [--results FILE]
-  leasehold-sim --tenants FIRST..END [--results FILE]
-  leasehold-sim --two-sites FIRST..END [--results FILE]
+  leasehold-sim --seeds FIRST..END [--minutes N] [--results FILE]
+  leasehold-sim --tenants FIRST..END [--minutes N] [--results FILE]
+  leasehold-sim --two-sites FIRST..END [--minutes N] [--results FILE]
   leasehold-sim --seed NUMBER [--trace] [--without RULE]
   leasehold-sim --mutations [--results FILE]
-  leasehold-sim --metering FIRST..END [--results FILE]
-  leasehold-sim --vendor FIRST..END [--results FILE]
-  leasehold-sim --witness FIRST..END [--results FILE]
-  leasehold-sim --service FIRST..END [--results FILE]
+  leasehold-sim --metering FIRST..END [--minutes N] [--results FILE]
+  leasehold-sim --vendor FIRST..END [--minutes N] [--results FILE]
+  leasehold-sim --witness FIRST..END [--minutes N] [--results FILE]
+  leasehold-sim --service FIRST..END [--minutes N] [--results FILE]
   leasehold-sim --digest FIRST..END
   leasehold-sim --crowd [FEATURES CALLS]
+With --minutes, no further seed begins after that time.
 RULE is a number of the list that `leasehold-sim --mutations` prints.";
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What the command line asks for.
 enum SimJob {
-    Replay { seed: u64, is_traced: bool, mutation: Option<Mutation> },
-    SeedRange { layer: &'static SimLayer, seeds: Range<u64>, results: Option<PathBuf> },
-    Mutations { results: Option<PathBuf> },
-    Digest { seeds: Range<u64> },
+    Replay {
+        seed: u64,
+        is_traced: bool,
+        mutation: Option<Mutation>,
+    },
+    SeedRange {
+        layer: &'static SimLayer,
+        seeds: Range<u64>,
+        time_limit: Duration,
+        results: Option<PathBuf>,
+    },
+    Mutations {
+        results: Option<PathBuf>,
+    },
+    Digest {
+        seeds: Range<u64>,
+    },
     Crowd(CrowdSize),
 }
 
@@ -48,8 +62,8 @@ fn main() -> Result<ExitCode> {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match SimJob::parse(&arguments) {
         Some(SimJob::Replay { seed, is_traced, mutation }) => replay(seed, is_traced, mutation),
-        Some(SimJob::SeedRange { layer, seeds, results }) => {
-            run_range(layer, &seeds, results.as_deref())
+        Some(SimJob::SeedRange { layer, seeds, time_limit, results }) => {
+            run_range(layer, &seeds, time_limit, results.as_deref())
         }
         Some(SimJob::Mutations { results }) => search_all_mutations(results.as_deref()),
         Some(SimJob::Digest { seeds }) => {
@@ -83,8 +97,14 @@ impl SimJob {
             ["--mutations", rest @ ..] => Some(Self::Mutations { results: results_file(rest)? }),
             [option, range, rest @ ..] if LAYERS.iter().any(|layer| layer.option == *option) => {
                 let layer = LAYERS.iter().find(|layer| layer.option == *option)?;
+                let (time_limit, rest) = match rest {
+                    ["--minutes", minutes, rest @ ..] => {
+                        (Duration::from_mins(minutes.parse().ok()?), rest)
+                    }
+                    _ => (Duration::MAX, rest),
+                };
                 let results = results_file(rest)?;
-                Some(Self::SeedRange { layer, seeds: parse_range(range)?, results })
+                Some(Self::SeedRange { layer, seeds: parse_range(range)?, time_limit, results })
             }
             ["--digest", range] => Some(Self::Digest { seeds: parse_range(range)? }),
             ["--crowd"] => Some(Self::Crowd(CrowdSize::LARGE)),
@@ -142,14 +162,11 @@ fn run_crowd(size: CrowdSize) -> Result<ExitCode> {
     Ok(if report.violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Called after each seed, with its report and the summary of all seeds so far.
-type SeedCallback<'a> = &'a (dyn Fn(&SeedReport, &SeedsSummary) + Sync);
-
 /// A simulation that can run many seeds.
 struct SimLayer {
     option: &'static str,
     name: &'static str,
-    run: fn(Range<u64>, SeedCallback<'_>) -> SeedsSummary,
+    run: fn(Range<u64>, SeedProgressFn<'_>) -> SeedsSummary,
     results: fn(LayerResults, &SeedsSummary) -> LayerResults,
     /// Whether each kind of event must have occurred at the end of a long run.
     requires_all_kinds: bool,
@@ -207,7 +224,12 @@ static LAYERS: [SimLayer; 7] = [
     },
 ];
 
-fn run_range(layer: &SimLayer, range: &Range<u64>, file: Option<&Path>) -> Result<ExitCode> {
+fn run_range(
+    layer: &SimLayer,
+    range: &Range<u64>,
+    time_limit: Duration,
+    file: Option<&Path>,
+) -> Result<ExitCode> {
     let writer = ResultsWriter::start(layer.name, file);
     let write = |summary: &SeedsSummary| {
         let end = range.start + summary.seeds;
@@ -220,20 +242,25 @@ fn run_range(layer: &SimLayer, range: &Range<u64>, file: Option<&Path>) -> Resul
         if report.violation.is_some() {
             log_progress(&report.describe_failure());
         }
+        let elapsed = writer.started_at.elapsed();
+        let Some(time_left) = time_limit.checked_sub(elapsed) else {
+            return ControlFlow::Break(());
+        };
         let mut printed_at = printed_at.lock().unwrap_or_else(PoisonError::into_inner);
         if printed_at.elapsed() < PROGRESS_INTERVAL {
-            return;
+            return ControlFlow::Continue(());
         }
         *printed_at = Instant::now();
         let done = summary.seeds;
         let total = range.end - range.start;
         let failed = summary.failures.len();
-        let left_s = writer.started_at.elapsed().as_secs() * (total - done) / done;
+        let left_s = time_left.as_secs().min(elapsed.as_secs() * (total - done) / done);
         log_progress(&format!("{done} of {total} seeds, {failed} of them failed, {left_s} s left"));
         // If a user stops a long run, the file has the results so far.
         if let Err(error) = write(summary) {
             log_progress(&format!("{error:#}"));
         }
+        ControlFlow::Continue(())
     });
     write(&summary)?;
     print_summary(&summary, layer.requires_all_kinds)

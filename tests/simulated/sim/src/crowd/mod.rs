@@ -25,7 +25,7 @@ pub struct CrowdSize {
 }
 
 impl CrowdSize {
-    /// A size that is small enough for `make test`.
+    /// A size that is small enough for `make system-test`.
     pub const SMALL: CrowdSize = CrowdSize { features: 300, calls: 2_000 };
     /// The size of a busy data center.
     pub const LARGE: CrowdSize = CrowdSize { features: 1_000, calls: 50_000 };

@@ -5,6 +5,7 @@
 use leasehold_sim::crowd::{self, CrowdSize};
 
 #[test]
+#[ignore = "computes for long: make system-test"]
 fn no_call_is_lost_when_nodes_with_thousands_of_calls_die_or_stop() {
     let report = crowd::run(CrowdSize::SMALL);
     println!("{report:#?}");

@@ -7,6 +7,7 @@ use std::io::{Write, stderr};
 use leasehold_sim::{MAX_SEEDS, Mutation, find_detecting_seed, run};
 
 #[test]
+#[ignore = "computes for long: make system-test"]
 fn the_simulator_notices_each_missing_rule() {
     let mut survivors = Vec::new();
     for mutation in Mutation::ALL {

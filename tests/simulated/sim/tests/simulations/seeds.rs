@@ -4,48 +4,59 @@
 //! `LEASEHOLD_SIM_SEEDS` sets the number of seeds. The default is 300.
 
 use leasehold_sim::{
-    FIRST_TENANT_SEED, SeedReport, SeedsSummary, missing_kinds, run_many, run_tenants_many,
-    run_traced, run_two_sites_many, unknown_kinds,
+    FIRST_TENANT_SEED, SeedReport, SeedsSummary, TO_THE_END, missing_kinds, run_many,
+    run_tenants_many, run_traced, run_two_sites_many, unknown_kinds,
 };
 
-/// The number of seeds in a plain `cargo test`. They take some seconds, and every frequent kind of
-/// event occurs in them.
+/// Every frequent kind of event occurs in this many seeds.
 const DEFAULT_SEEDS: u64 = 300;
 /// Enough for every scene, and for every frequent kind of event with tenants.
 const TENANT_SEEDS: u64 = 120;
 
 #[test]
+fn the_first_seeds_of_each_mode_break_no_rule() {
+    for run_mode in [run_many, run_tenants_many, run_two_sites_many] {
+        let failures = run_mode(0..12, TO_THE_END).failures;
+        assert_eq!(failures.first().map(SeedReport::describe_failure), None);
+    }
+}
+
+#[test]
+#[ignore = "computes for long: make system-test"]
 fn no_unit_is_granted_twice_and_all_clusters_recover() {
     let seeds = std::env::var("LEASEHOLD_SIM_SEEDS").ok();
     let seeds = seeds.and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_SEEDS);
-    require_success(&run_many(0..seeds, &|_, _| {}));
+    require_success(&run_many(0..seeds, TO_THE_END));
 }
 
 /// Each has a sequence of faults that few seeds have.
 #[test]
+#[ignore = "computes for long: make system-test"]
 fn rare_histories_break_no_rule() {
     for seed in [27_286, 34_447, 39_370, 53_292, 55_679, 64_919, 71_666, 76_128, 78_831] {
-        let failures = run_many(seed..seed + 1, &|_, _| {}).failures;
+        let failures = run_many(seed..seed + 1, TO_THE_END).failures;
         assert_eq!(failures.first().map(SeedReport::describe_failure), None);
     }
     for seed in [279, 341, 510, 528, 666, 1_183, 1_498, 1_965, 2_205, 3_193, 4_039, 5_738] {
-        let failures = run_two_sites_many(seed..seed + 1, &|_, _| {}).failures;
+        let failures = run_two_sites_many(seed..seed + 1, TO_THE_END).failures;
         assert_eq!(failures.first().map(SeedReport::describe_failure), None);
     }
     for seed in [2_049, 2_441, 3_870, 6_525] {
-        let failures = run_tenants_many(seed..seed + 1, &|_, _| {}).failures;
+        let failures = run_tenants_many(seed..seed + 1, TO_THE_END).failures;
         assert_eq!(failures.first().map(SeedReport::describe_failure), None);
     }
 }
 
 #[test]
+#[ignore = "computes for long: make system-test"]
 fn caps_reservations_and_evictions_hold_under_all_faults() {
-    require_success(&run_tenants_many(0..TENANT_SEEDS, &|_, _| {}));
+    require_success(&run_tenants_many(0..TENANT_SEEDS, TO_THE_END));
 }
 
 #[test]
+#[ignore = "computes for long: make system-test"]
 fn unlimited_units_are_granted_once_through_all_faults_and_restarts() {
-    let summary = run_two_sites_many(0..80, &|_, _| {});
+    let summary = run_two_sites_many(0..80, TO_THE_END);
     assert_eq!(summary.failures.first().map(SeedReport::describe_failure), None);
     for kind in [
         "resumed after a crash",

@@ -2,16 +2,17 @@
 //! test checks the product, and the other checks that the simulation detects each of its mutations.
 //! See `leasehold_sim::vendor`.
 
-use leasehold_sim::SeedReport;
 use leasehold_sim::vendor::{VendorMutation, run, run_many};
+use leasehold_sim::{SeedReport, TO_THE_END};
 
 const SEEDS: u64 = 4;
 /// The number of seeds that are tried to detect a missing rule.
 const MUTATION_SEEDS: u64 = 6;
 
 #[test]
+#[ignore = "computes for long: make system-test"]
 fn licenses_lapse_after_sixty_days_without_contact_and_the_bill_is_right() {
-    let summary = run_many(0..SEEDS, &|_, _| {});
+    let summary = run_many(0..SEEDS, TO_THE_END);
     for (kind, times) in summary.event_counts.iter() {
         println!("{times:>10}  {kind}");
     }
@@ -23,6 +24,7 @@ fn licenses_lapse_after_sixty_days_without_contact_and_the_bill_is_right() {
 }
 
 #[test]
+#[ignore = "computes for long: make system-test"]
 fn the_vendor_simulation_notices_each_missing_rule() {
     let is_detected = |mutation: &VendorMutation| {
         (0..MUTATION_SEEDS).any(|seed| run(seed, Some(*mutation)).violation.is_some())

@@ -7,6 +7,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
+use std::sync::LazyLock;
+
+use crate::process::leasehold_program;
 
 /// The largest indent of an option's name in a help text. Descriptions have a larger one.
 const MAX_NAME_INDENT: usize = 6;
@@ -14,17 +17,15 @@ const MAX_NAME_INDENT: usize = 6;
 /// require more.
 pub const REQUIRED_PREFIX: &str = "required: ";
 
-/// A line for each command of `program` and each thing that the command accepts.
-///
-/// # Panics
-/// If the program can't be run.
-#[must_use]
-pub(super) fn list_commands(program: &Path) -> BTreeSet<String> {
+/// A line for each command of both programs, and for each thing that the command accepts. This
+/// starts a process for each command, so all releases share it.
+pub(super) static COMMANDS: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
     let mut lines = BTreeSet::new();
-    let name = program.file_name().expect("a program").to_string_lossy();
-    collect_commands(program, &name, &[], &mut lines);
+    for name in ["leasehold", "license-node"] {
+        collect_commands(&leasehold_program().with_file_name(name), name, &[], &mut lines);
+    }
     lines
-}
+});
 
 /// Adds the lines of the subcommand at `path`, such as `["set", "place"]`, and recurses into its
 /// subcommands.

@@ -165,9 +165,7 @@ impl RecordedRelease {
         })
         .await;
         outputs.extend(transcript::run_cluster_commands(&mut cluster).await);
-        let leasehold = leasehold_program();
-        let mut commands = commands::list_commands(&leasehold);
-        commands.extend(commands::list_commands(&leasehold.with_file_name("license-node")));
+        let commands = commands::COMMANDS.clone();
         let metrics_addresses = (1..=NODE_COUNT)
             .map(|id| cluster.layout(id).ports.http)
             .chain([vendor_metrics_address])
@@ -228,7 +226,9 @@ async fn start_with_node_1_as_follower(cluster: &mut Cluster) {
 /// The addresses are the same in every clone of the project.
 fn lock_fixed_addresses() -> File {
     let path = std::env::temp_dir().join("leasehold-releases.lock");
-    let file = File::create(&path).expect("a file in the temporary directory");
+    // Another user may own the file.
+    let file = File::open(&path).or_else(|_| File::create(&path));
+    let file = file.expect("a file in the temporary directory");
     file.lock().expect("a lock");
     file
 }

@@ -25,24 +25,21 @@ const LOOP_DEVICES: u32 = 256;
 
 /// Returns whether the caller should run the body of the test `name`, which is the case only inside
 /// the sandbox. Outside of it, this runs the test in a sandboxed child process, and returns `false`
-/// when it has passed there, or if it must be skipped.
+/// when it has passed there.
 ///
 /// # Panics
-/// If the test fails there.
+/// If the test fails there, or this process can't make a sandbox.
 #[must_use]
 #[expect(clippy::print_stdout, reason = "this is the output of a test")]
 pub fn rerun_in_own_namespaces(name: &str) -> bool {
     if std::env::var_os(PARENT_NAMESPACES_VAR).is_some() {
         return true;
     }
-    if !rustix::process::geteuid().is_root() {
-        println!("skipped: only root can give nodes their own mounts and user");
-        return false;
-    }
-    if let Err(error) = run_command("unshare --mount --net ip link set lo up") {
-        println!("skipped: this machine allows no namespaces of a test's own: {error}");
-        return false;
-    }
+    assert!(
+        rustix::process::geteuid().is_root(),
+        "only root can give nodes their own mounts and user"
+    );
+    run_command("unshare --mount --net ip link set lo up").expect("this test needs namespaces");
     let mut command = unshare_self_command().expect("the path of this program");
     command.args(["--exact", name, "--include-ignored", "--nocapture"]);
     let output = command.output().expect("unshare can be run");

@@ -110,10 +110,7 @@ async fn a_file_in_the_place_of_the_directory_is_refused() {
 
 #[test]
 fn a_read_only_directory_is_refused_as_not_writable() {
-    let (output, layout) = match serve_on_a_mount("mount -o remount,ro \"$1\"") {
-        Ok(served) => served,
-        Err(skip_reason) => return println!("skipped: {skip_reason}"),
-    };
+    let (output, layout) = serve_on_a_mount("mount -o remount,ro \"$1\"");
     let data_dir = layout.data_dir().display().to_string();
     assert_refused(&output, &[&data_dir, "can't be written", "read-only"]);
 }
@@ -121,18 +118,15 @@ fn a_read_only_directory_is_refused_as_not_writable() {
 #[test]
 fn a_directory_on_a_full_disk_is_refused_as_full() {
     let fill_disk = "head -c 1000000 /dev/zero >\"$1/filler\" 2>/dev/null || true";
-    let (output, layout) = match serve_on_a_mount(fill_disk) {
-        Ok(served) => served,
-        Err(skip_reason) => return println!("skipped: {skip_reason}"),
-    };
+    let (output, layout) = serve_on_a_mount(fill_disk);
     let data_dir = layout.data_dir().display().to_string();
     assert_refused(&output, &[&data_dir, "full", "free some space"]);
 }
 
 /// Starts a node whose data directory is a small tmpfs, which the shell script `break_disk` makes
 /// unusable. In that script, `$1` is the directory. The mount exists only in the process's own
-/// mount namespace, so nothing has to be cleaned up. An error says why this system can't mount it.
-fn serve_on_a_mount(break_disk: &str) -> Result<(StartupFailure, NodeLayout), String> {
+/// mount namespace, so nothing has to be cleaned up.
+fn serve_on_a_mount(break_disk: &str) -> (StartupFailure, NodeLayout) {
     let mut cluster = Cluster::prepare(ClusterSettings::standard());
     let layout = cluster.layout(1);
     std::fs::create_dir(layout.data_dir()).unwrap();
@@ -145,13 +139,12 @@ fn serve_on_a_mount(break_disk: &str) -> Result<(StartupFailure, NodeLayout), St
         .args([layout.data_dir(), leasehold_program(), layout.config_path()])
         .stdin(Stdio::null())
         .output()
-        .map_err(|error| format!("unshare can't be run: {error}"))?;
+        .unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     let code = output.status.code();
-    if code == Some(77) || stderr.starts_with("unshare:") {
-        return Err(format!("no file system can be mounted here: {stderr}"));
-    }
-    Ok((StartupFailure { code, stderr }, layout))
+    let is_mounted = code != Some(77) && !stderr.starts_with("unshare:");
+    assert!(is_mounted, "no file system can be mounted here: {stderr}");
+    (StartupFailure { code, stderr }, layout)
 }
 
 #[tokio::test]
@@ -160,17 +153,17 @@ async fn root_does_not_run_the_node_of_another_user_and_its_files_are_named() {
     let mut cluster = Cluster::start(ClusterSettings::quick(), 1, &[("cpa", 1)]).await;
     cluster.stop(1).await;
     let layout = cluster.layout(1);
-    // Only root can give files away.
-    if std::os::unix::fs::chown(layout.data_dir().join("stamp"), Some(USER), None).is_err() {
-        return;
-    }
+    std::os::unix::fs::chown(layout.data_dir().join("stamp"), Some(USER), None)
+        .expect("only root can give files away");
     let as_root = expect_startup_failure(&layout.config_path()).await;
     assert!(as_root.stderr.contains("runs as user 65534"), "{as_root:?}");
 
-    // The build's folder may be closed to that user, so it runs the program from its own.
+    // The folders of the program and its libraries may be closed to that user, so it runs copies.
     let script = format!(
-        "cp '{}' program; chown -R {USER} .; chown 0 '{}'/log/CURRENT; \
-         setpriv --reuid {USER} ./program serve --config '{}'",
+        "cp '{}' program; mkdir lib; \
+         ldd program | sed -n 's/.*=> \\(.*\\) (.*/\\1/p' | xargs -I % cp % lib; \
+         chown -R {USER} .; chown 0 '{}'/log/CURRENT; \
+         LD_LIBRARY_PATH=lib setpriv --reuid {USER} ./program serve --config '{}'",
         leasehold_program().display(),
         layout.data_dir().display(),
         layout.config_path().display(),

@@ -24,9 +24,7 @@ const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\
 #[tokio::test(flavor = "multi_thread")]
 async fn with_ten_thousand_connections_of_one_address_a_checkout_still_works() {
     let max_open_files = raise_open_files_limit().unwrap_or(u64::MAX);
-    if max_open_files < 11_000 {
-        return println!("skipped: this user may open {max_open_files} files only");
-    }
+    assert!(max_open_files >= 11_000, "this user may open only {max_open_files} files");
     let settings = ClusterSettings { has_plain_engines: true, ..ClusterSettings::standard() };
     let mut cluster = Cluster::start(settings, 1, &ENTITLED).await;
     let address = cluster.layout(1).ports.engines;

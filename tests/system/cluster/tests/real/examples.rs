@@ -48,17 +48,13 @@ pub(crate) struct ExampleSummary {
 
 impl ExampleEngine {
     /// Starts the example in `examples/{language}`, and waits until its calls run. It asks
-    /// `nodes` in their order. Returns `None` if the tools for this language are not installed.
+    /// `nodes` in their order.
     pub(crate) async fn start(
         language: &str,
         cluster: &mut Cluster,
         nodes: [u64; 3],
         call_seconds: u64,
-    ) -> Option<Self> {
-        if !is_prepared(&format!("{language}-example")) {
-            println!("skipped: run `examples/{language}/run --prepare` first, as `make test` does");
-            return None;
-        }
+    ) -> Self {
         let nodes = cluster.engine_config_for_party(ENGINE_PARTY, &nodes, "").await.endpoints;
         let addresses: Vec<String> = nodes.into_iter().map(|node| node.address).collect();
         let mut process = Command::new(example_folder(language).join("run"))
@@ -81,7 +77,7 @@ impl ExampleEngine {
             let errors = process.wait_with_output().unwrap().stderr;
             panic!("the calls have not begun: {line}{}", String::from_utf8_lossy(&errors));
         }
-        Some(Self { process, stdout })
+        Self { process, stdout }
     }
 
     /// Ends the calls. Each must always have had a license.
@@ -105,11 +101,6 @@ impl ExampleEngine {
 fn example_folder(language: &str) -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(3).unwrap();
     root.join("examples").join(language)
-}
-
-/// Whether `examples/LANGUAGE/run --prepare` has installed what the engine needs.
-pub(crate) fn is_prepared(tool: &str) -> bool {
-    prepared_folder(tool).is_some()
 }
 
 /// Where `examples/LANGUAGE/run --prepare` has installed what the engine needs.
@@ -213,10 +204,9 @@ fn a_busy_engine_in_javascript_reports_as_often_as_nodes_ask() {
 
 /// Runs a command in the example's folder. `command` gets the [`prepared_folder`].
 fn assert_unit_tests_pass(language: &str, command: impl FnOnce(&Path) -> Command) {
-    let Some(prepared) = prepared_folder(&format!("{language}-example")) else {
-        println!("skipped: run `examples/{language}/run --prepare` first, as `make test` does");
-        return;
-    };
+    let prepared = prepared_folder(&format!("{language}-example"));
+    let prepared =
+        prepared.unwrap_or_else(|| panic!("run `examples/{language}/run --prepare` first"));
     let output = command(&prepared).current_dir(example_folder(language)).output().unwrap();
     let printed = [output.stdout, output.stderr].concat();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&printed));
@@ -261,7 +251,6 @@ async fn assert_calls_and_billing(
     // The engines share the nodes, so that each fault hits some calls.
     for (language, nodes) in languages.iter().zip([[1, 2, 3], [2, 3, 1], [3, 1, 2]]) {
         let engine = ExampleEngine::start(language, &mut cluster, nodes, call_seconds).await;
-        let Some(engine) = engine else { return };
         engines.push(engine);
     }
     let started_at = Instant::now();

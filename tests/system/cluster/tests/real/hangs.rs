@@ -6,7 +6,9 @@
 use std::fs;
 use std::time::Duration;
 
-use leasehold_cluster_tests::{Cluster, ClusterSettings, http_get, run_command, wait_until};
+use leasehold_cluster_tests::{
+    Cluster, ClusterSettings, compile_preload_library, http_get, wait_until,
+};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// The checks fail after 3 s, and the process ends after 5 s.
@@ -26,10 +28,9 @@ async fn a_node_whose_grantor_listener_or_supervisor_hangs_fails_its_checks_and_
 /// Makes the thread `thread_name` hang. `/livez` must report it as `actor`.
 async fn assert_hang_detected(thread_name: &str, actor: &str) {
     let mut cluster = Cluster::prepare(ClusterSettings::quick());
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/real/hang_thread.c");
-    let library = cluster.path("hang_thread.so").display().to_string();
-    run_command(&format!("cc -shared -fPIC -o {library} {source}")).unwrap();
-    let preload = format!("LD_PRELOAD={library}");
+    let library = cluster.path("hang_thread.so");
+    compile_preload_library("tests/real/hang_thread.c", &library);
+    let preload = format!("LD_PRELOAD={}", library.display());
     cluster.set_launcher(1, ["prlimit", "--core=0", "env", &preload].map(str::to_owned).to_vec());
     cluster.form(1, &[("cpa", 5)]).await;
     let http = cluster.layout(1).ports.http;

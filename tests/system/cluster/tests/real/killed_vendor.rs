@@ -11,6 +11,7 @@ use std::net::TcpStream;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Command, Stdio};
 
+use leasehold_cluster_tests::compile_preload_library;
 use leasehold_cluster_tests::leasehold_program;
 use leasehold_local_cluster::ports::free_address;
 use leasehold_types::exchange::ReportVerdict;
@@ -37,12 +38,7 @@ impl CrashFixture {
     fn new() -> Self {
         let vendor = VendorFixture::new();
         let library_dir = tempfile::tempdir().unwrap();
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/real/kill_at.c");
-        let mut compiler = Command::new("cc");
-        compiler
-            .args(["-shared", "-fPIC", source, "-ldl", "-o"])
-            .arg(library_dir.path().join(KILL_LIBRARY));
-        assert!(compiler.status().unwrap().success());
+        compile_preload_library("tests/real/kill_at.c", &library_dir.path().join(KILL_LIBRARY));
         let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
         cluster.add_recognitions(RECOGNITIONS);
         cluster.exchange(&vendor);

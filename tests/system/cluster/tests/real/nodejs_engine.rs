@@ -15,9 +15,7 @@ use crate::renewed_certificates::write_certificate;
 async fn calls_of_engines_in_javascript_outlive_restarts_a_kill_and_all_certificates() {
     let settings = ClusterSettings::quick();
     let mut cluster = Cluster::start(settings, 3, &ENTITLED).await;
-    let Some(engine) = ExampleEngine::start("nodejs", &mut cluster, [1, 2, 3], 0).await else {
-        return;
-    };
+    let engine = ExampleEngine::start("nodejs", &mut cluster, [1, 2, 3], 0).await;
 
     cluster.kill_9(1);
     sleep_checkout_ttl(&settings).await;

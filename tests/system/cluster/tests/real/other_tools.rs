@@ -1,12 +1,11 @@
 //! Interoperability with software that shares no code with Leasehold: an engine and a cluster
-//! written in Python, curl, and Prometheus's `promtool`. A test is skipped if its tool is not
-//! installed.
+//! written in Python, curl, and Prometheus's `promtool`.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use leasehold_cluster_tests::{Cluster, ClusterSettings, leasehold_program};
+use leasehold_cluster_tests::{Cluster, ClusterSettings, assert_installed, leasehold_program};
 use leasehold_local_cluster::license_node::LicenseNode;
 use leasehold_local_cluster::vendor::production_set;
 
@@ -14,11 +13,6 @@ const ENTITLED: [(&str, u64); 2] = [("asr.tier1", 10), ("tts.chris", 10)];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_engine_in_python_confirms_every_api_guarantee_over_tls() {
-    if !crate::examples::is_prepared("python") {
-        return println!(
-            "skipped: run `tests/system/python/run --prepare` first, as `make test` does"
-        );
-    }
     let mut cluster = Cluster::start(ClusterSettings::standard(), 1, &ENTITLED).await;
     let output = Command::new(python_runner())
         .arg(cluster.layout(1).ports.engines.to_string())
@@ -33,11 +27,6 @@ async fn an_engine_in_python_confirms_every_api_guarantee_over_tls() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_in_python_reads_the_test_vectors_and_enrolls_with_the_vendor() {
-    if !crate::examples::is_prepared("python") {
-        return println!(
-            "skipped: run `tests/system/python/run --prepare` first, as `make test` does"
-        );
-    }
     let home = tempfile::tempdir().unwrap();
     let directory = home.path().join("license-node");
     let mut license_node = LicenseNode::prepare(&leasehold_program(), directory, None).unwrap();
@@ -63,25 +52,22 @@ async fn a_cluster_in_python_reads_the_test_vectors_and_enrolls_with_the_vendor(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn promtool_accepts_the_metrics_that_curl_reads() {
+    assert_installed(&["curl", "promtool"]);
     let mut cluster = Cluster::start(ClusterSettings::standard(), 1, &ENTITLED).await;
     let url = format!("http://{}/metrics", cluster.layout(1).ports.http);
     let curl = Command::new("curl").args(["--silent", "--fail", "--max-time", "5", &url]).output();
-    let Ok(curl) = curl else {
-        return println!("skipped: there is no curl");
-    };
+    let curl = curl.unwrap();
     assert!(curl.status.success(), "{curl:?}");
     let page = String::from_utf8(curl.stdout).unwrap();
     assert!(page.contains("leasehold_ready 1"), "{page}");
 
-    let promtool = Command::new("promtool")
+    let mut promtool = Command::new("promtool")
         .args(["check", "metrics"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
-        .spawn();
-    let Ok(mut promtool) = promtool else {
-        return println!("skipped: there is no promtool; `make test` brings it");
-    };
+        .spawn()
+        .unwrap();
     promtool.stdin.take().unwrap().write_all(page.as_bytes()).unwrap();
     let checked = promtool.wait_with_output().unwrap();
     let printed = [checked.stdout, checked.stderr].concat();

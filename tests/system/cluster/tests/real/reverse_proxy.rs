@@ -9,18 +9,16 @@ use std::process::Command;
 
 use leasehold_client::Usage;
 use leasehold_cluster_tests::{
-    ClusterSettings, EngineGroup, run_admin, start_enrolled, wait_until,
+    ClusterSettings, EngineGroup, assert_installed, run_admin, start_enrolled, wait_until,
 };
 use leasehold_local_cluster::ports::free_address;
 use leasehold_local_cluster::vendor::production_set;
 
-use crate::vendor_connectivity::{ProxyProcess, TIMEOUT, is_on_path};
+use crate::vendor_connectivity::{ProxyProcess, TIMEOUT};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_that_a_reverse_proxy_refuses_as_too_long_get_shorter() {
-    if !is_on_path("nginx") {
-        return println!("skipped: there is no nginx; `make test` brings it");
-    }
+    assert_installed(&["nginx"]);
     let (mut cluster, license_node) = start_enrolled(ClusterSettings::quick(), 1, &[]).await;
     // Use 60 features, so that a report with all their usage is too long for the proxy.
     let features: Vec<String> = (0..60).map(|number| format!("voice.{number:02}")).collect();
@@ -55,9 +53,7 @@ async fn reports_that_a_reverse_proxy_refuses_as_too_long_get_shorter() {
 /// The License Node allows sixty invalid requests a minute from each address.
 #[tokio::test(flavor = "multi_thread")]
 async fn behind_a_reverse_proxy_each_sender_has_a_limit_of_its_own() {
-    if !is_on_path("nginx") {
-        return println!("skipped: there is no nginx; `make test` brings it");
-    }
+    assert_installed(&["nginx"]);
     let (mut cluster, license_node) = start_enrolled(ClusterSettings::quick(), 1, &[]).await;
     let address = free_address().unwrap();
     let proxy_options = ["--behind-proxy", "127.0.0.1"];

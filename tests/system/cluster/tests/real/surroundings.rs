@@ -5,7 +5,7 @@
 //! granted twice, and new calls must be served as quickly as without the fault. The nodes must
 //! report the fault until it is repaired.
 //!
-//! `make test` runs the first two tests, and `make chaos` runs all. They need root.
+//! `make system-test` runs the first two tests, and `make chaos` runs all. They need root.
 
 use std::time::Duration;
 

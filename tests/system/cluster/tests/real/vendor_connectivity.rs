@@ -12,8 +12,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use leasehold_cluster_tests::{
-    ChildGuard, Cluster, ClusterSettings, NodeProcess, run_admin, run_cli, start_enrolled,
-    wait_until,
+    ChildGuard, Cluster, ClusterSettings, NodeProcess, assert_installed, run_admin, run_cli,
+    start_enrolled, wait_until,
 };
 use leasehold_ledger::id::NodeId;
 use leasehold_local_cluster::ca::{
@@ -149,9 +149,7 @@ fn split_http_request(request: &[u8]) -> (String, &[u8]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_report_arrives_through_a_proxy_without_a_password() {
-    if !["tinyproxy", "squid"].iter().all(|program| is_on_path(program)) {
-        return println!("skipped: there is no tinyproxy or no squid; `make test` brings them");
-    }
+    assert_installed(&["tinyproxy", "squid"]);
     let (mut cluster, license_node) = start_enrolled(ClusterSettings::quick(), 1, &[]).await;
     let (_https_instance, urls, ca_setting) = start_https_instance(&cluster, &license_node).await;
     let home = cluster.path("proxies");
@@ -171,9 +169,7 @@ async fn a_report_arrives_through_a_proxy_without_a_password() {
 /// Many sites lock an account after some wrong passwords.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_proxy_gets_a_wrong_password_once_and_what_it_blocks_is_named() {
-    if !is_on_path("squid") {
-        return println!("skipped: there is no squid; `make test` brings it");
-    }
+    assert_installed(&["squid"]);
     let (mut cluster, license_node) = start_enrolled(ClusterSettings::quick(), 1, &[]).await;
     let (_https_instance, urls, ca_setting) = start_https_instance(&cluster, &license_node).await;
     let home = cluster.path("proxies");
@@ -309,11 +305,6 @@ impl ProxyProcess {
     fn log_path(&self) -> PathBuf {
         self.public_dir.as_ref().unwrap().path().join(ACCESS_LOG)
     }
-}
-
-pub(crate) fn is_on_path(program: &str) -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
 }
 
 /// Makes a certificate for a License Node at localhost. Returns the paths of the certificate, its

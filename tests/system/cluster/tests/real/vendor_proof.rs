@@ -8,7 +8,8 @@ use leasehold_client::{
     CheckError, CheckoutError, CheckoutOptions, Client, ClientConfig, Security, TlsFiles,
 };
 use leasehold_cluster_tests::{
-    Cluster, ClusterSettings, EngineGroup, SOLD_UNITS, enroll, leasehold_program, vendor_key,
+    Cluster, ClusterSettings, EngineGroup, SOLD_UNITS, assert_installed, enroll, leasehold_program,
+    vendor_key,
 };
 use leasehold_local_cluster::license_node::LicenseNode;
 use leasehold_local_cluster::link::{DuplexLink, FaultProxy};
@@ -19,7 +20,6 @@ use leasehold_wire::v1;
 
 use crate::recovery::run_line;
 use crate::reverse_proxy::start_nginx_with;
-use crate::vendor_connectivity::is_on_path;
 
 pub(crate) const NO_CERTIFICATE: &str = "the cluster has no certificate";
 pub(crate) const NO_PROOF: &str = "it offers no proof";
@@ -115,9 +115,7 @@ async fn the_proof_passes_a_tcp_proxy_but_not_nginx_that_ends_tls() {
     config.endpoints[0].address = address.to_string();
     assert_passes(&cluster, &config).await;
 
-    if !is_on_path("nginx") {
-        return println!("skipped: there is no nginx; `make test` brings it");
-    }
+    assert_installed(&["nginx"]);
     let address = free_address().unwrap();
     let files = cluster.path("certs/node-1").display().to_string();
     let server = format!(

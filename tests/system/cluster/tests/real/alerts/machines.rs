@@ -5,9 +5,10 @@
 //! fire.
 
 use std::fs;
-use std::path::Path;
 
-use leasehold_cluster_tests::{Cluster, ClusterSettings, run_admin, run_command};
+use leasehold_cluster_tests::{
+    Cluster, ClusterSettings, compile_preload_library, run_admin, run_command,
+};
 
 use super::{MonitoredCluster, cluster_settings};
 use crate::wrong_clock::faketime_launcher;
@@ -25,9 +26,7 @@ async fn alerts_on_full_and_slow_disks_and_on_damaged_files_fire_and_resolve() {
     let delay_file = cluster.path("delay");
     let library = cluster.path("slow_sync.so");
     fs::write(&delay_file, "0").unwrap();
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/real/alerts/slow_sync.c");
-    run_command(&format!("cc -shared -fPIC -o {} {} -ldl", library.display(), source.display()))
-        .unwrap();
+    compile_preload_library("tests/real/alerts/slow_sync.c", &library);
     let data_dir = cluster.layout(1).data_dir();
     fs::create_dir_all(&data_dir).unwrap();
     let mount_point = data_dir.display();

@@ -5,7 +5,7 @@
 //! alert's `for` time: [`MonitoredCluster`] extrapolates the scrapes over an hour or over weeks,
 //! and `promtool` evaluates the rules on that recording.
 //!
-//! `make test` runs the quick tests, and `make slow T=alerts` runs all. `deploy/check-metrics`
+//! `make system-test` runs the quick tests, and `make slow T=alerts` runs all. `deploy/check-metrics`
 //! fails if an alert is named nowhere in this folder.
 
 mod callers;

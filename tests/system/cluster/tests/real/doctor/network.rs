@@ -11,13 +11,13 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use leasehold_cluster_tests::{
-    Cluster, ClusterSettings, NetworkMode, run_cli, run_command, wait_until,
+    Cluster, ClusterSettings, NetworkMode, assert_installed, run_cli, run_command, wait_until,
 };
 use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
 use leasehold_transport::{Identity, Role};
 use tokio::net::UdpSocket;
 
-use crate::vendor_connectivity::{ProxyProcess, TIMEOUT, is_on_path};
+use crate::vendor_connectivity::{ProxyProcess, TIMEOUT};
 
 /// The address of the test's own process on the bridge. The vendor and the proxies listen there.
 pub(super) const HUB: &str = "10.83.0.254";
@@ -27,24 +27,14 @@ const UNSHARE: &str = "unshare --map-root-user --net --mount";
 
 /// Returns whether the caller should run the body of the test `name`, which is so in a process that
 /// is already in the sandbox. Any other process reruns the test in a sandbox, asserts that it
-/// passes, and returns `false`. It skips the test if this machine can't make a sandbox.
+/// passes, and returns `false`.
 pub(super) fn rerun_in_own_network(name: &str) -> bool {
     if std::env::var_os(IN_NAMESPACES_VAR).is_some() {
         return true;
     }
-    let missing = ["ip", "nft", "nginx", "tinyproxy", "faketime"]
-        .into_iter()
-        .find(|program| !is_on_path(program));
-    if let Some(program) = missing {
-        println!("skipped: there is no {program}; `make test` brings it");
-        return false;
-    }
-    let probes = ["ip link add hub type bridge", "nft add table inet faults"];
-    if let Some(error) =
-        probes.iter().find_map(|line| run_command(&format!("{UNSHARE} {line}")).err())
-    {
-        println!("skipped: this machine allows no network of a test's own: {error}");
-        return false;
+    assert_installed(&["ip", "nft", "nginx", "tinyproxy", "faketime"]);
+    for probe in ["ip link add hub type bridge", "nft add table inet faults"] {
+        run_command(&format!("{UNSHARE} {probe}")).expect("this test needs a network of its own");
     }
     let mut rerun = Command::new("unshare");
     rerun.args(UNSHARE.split(' ').skip(1)).arg(std::env::current_exe().unwrap());

@@ -38,7 +38,7 @@ macro_rules! scenes {
 }
 
 scenes! {
-    /// Part of `make test`.
+    /// Part of `make system-test`.
     start_quick:
     the_backup_site_serves_through_a_crash_and_is_billed_once: lose_east(ONE_AND_ONE);
     a_rolling_restart_denies_no_caller: restart_each_node(ONE_AND_ONE);

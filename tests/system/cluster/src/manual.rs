@@ -1,0 +1,86 @@
+//! Runs the shell commands of the README and the manual, as if a reader pasted them into a shell in
+//! an empty folder.
+//!
+//! Only code blocks marked `sh` are run. Those marked `text` need systemd, Docker or other
+//! machines.
+
+use std::path::Path;
+use std::process::Stdio;
+
+use leasehold_local_cluster::ports::reserve_port_block;
+use tokio::process::Command;
+
+use crate::process::leasehold_program;
+
+/// The prefixes of blocks that are not run, each with the reason.
+const SKIPPED_BLOCKS: [(&str, &str); 1] =
+    [("make ", "builds programs, and runs tests, even this one")];
+/// How the addresses on the pages begin. The test uses others, because this machine may use these
+/// ports for something else.
+const ADDRESS_PREFIXES: [&str; 2] = ["127.0.0.1:74", "127.0.0.1:75"];
+
+/// Runs the commands of these pages in one shell, block after block. Returns their standard output
+/// followed by their standard error, and the address prefixes that replaced those of the pages.
+///
+/// # Panics
+/// If a command fails.
+pub async fn run_pages(pages: &[&str]) -> (String, [String; 2]) {
+    let home = tempfile::tempdir().expect("a temporary directory");
+    let programs = leasehold_program().parent().expect("a folder").display().to_string();
+    let path = std::env::var("PATH").expect("a PATH");
+    let texts =
+        pages.iter().map(|page| std::fs::read_to_string(docs_dir().join(page)).expect("a page"));
+    let commands: String = texts.flat_map(|text| command_blocks(&text)).collect();
+    // The development node's ports are not on the pages, because they are its default.
+    let commands = commands.replace("serve --dev &", "serve --dev --listen 127.0.0.1:7400 &");
+    let mut script = format!("trap 'jobs -p | xargs -r kill' EXIT\n{commands}");
+    let prefixes = ADDRESS_PREFIXES.map(|address| {
+        let free_prefix = format!("127.0.0.1:{}", reserve_port_block().expect("free ports") / 100);
+        script = script.replace(address, &free_prefix);
+        free_prefix
+    });
+    // `timeout` also ends the nodes, which are in its process group.
+    let mut shell = Command::new("timeout");
+    shell.args(["180", "bash", "-euo", "pipefail", "-c", &script]);
+    // The addresses that commands use unless others are given.
+    shell.env("LEASEHOLD_ENGINES", format!("{}00", prefixes[0]));
+    shell.env("LEASEHOLD_ADMIN", format!("{}01", prefixes[0]));
+    shell.current_dir(&home).env("HOME", home.path()).stdin(Stdio::null());
+    let output = shell.env("PATH", format!("{programs}:{path}")).output().await.expect("a shell");
+    let [stdout, stderr] =
+        [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).expect("text"));
+    assert!(output.status.success(), "{script}\n{stdout}\n{stderr}");
+    (stdout + &stderr, prefixes)
+}
+
+#[must_use]
+pub fn docs_dir() -> &'static Path {
+    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs"))
+}
+
+/// The blocks of commands on a page, without the indentation that they have in lists.
+#[must_use]
+pub fn command_blocks(page: &str) -> Vec<String> {
+    // `indentation` is `Some` inside a block.
+    let mut blocks = Vec::new();
+    let mut indentation = None;
+    for line in page.lines() {
+        let text = line.trim_start();
+        let spaces = line.len() - line.trim_start().len();
+        match indentation {
+            None if text == "```sh" => {
+                indentation = Some(spaces);
+                blocks.push(String::new());
+            }
+            None => {}
+            Some(_) if text == "```" => indentation = None,
+            Some(depth) => {
+                let block = blocks.last_mut().expect("a block has begun");
+                *block += line.get(depth.min(spaces)..).unwrap_or_default();
+                block.push('\n');
+            }
+        }
+    }
+    blocks.retain(|block| !SKIPPED_BLOCKS.iter().any(|(prefix, _)| block.starts_with(prefix)));
+    blocks
+}

@@ -1,0 +1,73 @@
+//! The shell commands of the manual must do what its pages say.
+
+use leasehold_cluster_tests::manual::{command_blocks, docs_dir, run_pages};
+
+/// Pages that are not run, each with the reason.
+const SKIPPED_PAGES: [(&str, &str); 1] = [(
+    "troubleshooting.md",
+    "its commands are for a broken cluster under systemd, on several machines",
+)];
+/// Pages whose commands begin in an empty folder.
+const STANDALONE_PAGES: [&str; 6] = [
+    "reference/configuration.md",
+    "start/development-node.md",
+    "operate/install.md",
+    "vendor/license-node.md",
+    "vendor/api.md",
+    "operate/tenants.md",
+];
+const TUTORIAL: &str = "start/tutorial.md";
+/// Pages whose commands continue with the three nodes of the tutorial.
+const PAGES_AFTER_TUTORIAL: [&[&str]; 2] = [
+    &["operate/membership.md", "operate/upgrade.md", "operate/security.md"],
+    &["operate/sites.md"],
+];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_tutorial_leads_to_three_nodes_and_warns_of_day_60() {
+    let (stdout, prefixes) = run_pages(&[TUTORIAL]).await;
+    assert!(stdout.contains("stops granting after 60 days"), "`sign` says nothing: {stdout}");
+    assert!(stdout.contains("stops granting licenses in 60 days"), "nor `install`: {stdout}");
+    for (node, site) in [(1, "site-1"), (2, "site-2"), (3, "site-3")] {
+        let endpoint_line = format!("  {}1{node} ({site})\n", prefixes[0]);
+        assert!(stdout.contains(&endpoint_line), "engines don't learn node {node}: {stdout}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_commands_about_members_and_security_work_after_the_tutorial() {
+    let (stdout, _) = run_pages(&[&[TUTORIAL], PAGES_AFTER_TUTORIAL[0]].concat()).await;
+    assert!(stdout.contains("node 4 removed\n"), "{stdout}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_commands_about_sites_work_after_the_tutorial() {
+    let (stdout, _) = run_pages(&[&[TUTORIAL], PAGES_AFTER_TUTORIAL[1]].concat()).await;
+    assert!(stdout.contains("set spare is active\n"), "{stdout}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_commands_of_other_pages_work_in_an_empty_folder() {
+    for page in STANDALONE_PAGES {
+        run_pages(&[page]).await;
+    }
+}
+
+#[test]
+fn every_page_with_commands_is_run_or_left_out_for_a_reason() {
+    let mut paths = vec![docs_dir().to_owned()];
+    while let Some(page) = paths.pop() {
+        paths.extend(page.read_dir().into_iter().flatten().map(|entry| entry.unwrap().path()));
+        let name = page.strip_prefix(docs_dir()).unwrap().to_str().unwrap();
+        if page.extension() != Some("md".as_ref())
+            || command_blocks(&std::fs::read_to_string(&page).unwrap()).is_empty()
+        {
+            continue;
+        }
+        let is_known = name == TUTORIAL
+            || STANDALONE_PAGES.contains(&name)
+            || PAGES_AFTER_TUTORIAL.iter().any(|pages| pages.contains(&name))
+            || SKIPPED_PAGES.iter().any(|(page, _)| *page == name);
+        assert!(is_known, "no test runs the commands of {name}");
+    }
+}
