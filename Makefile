@@ -4,13 +4,13 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 .PHONY: help demo docs screenshot build dist packages ivr sbom check test system-test lint slow sim chaos bench record tools \
 	ci release-check release-check-matrix quick-lint test-packages programs test-programs test-tools \
-	system-test-plan long-tests
+	system-test-plan long-tests browser-packages release-tools
 # Tests that measure time must not run beside a build.
 .NOTPARALLEL:
 
 # Where rustup puts cargo; the shells of services and containers often lack it. Debian gives the others only to root.
 export PATH := $(PATH):$(HOME)/.cargo/bin:/usr/sbin:/sbin
-# These three targets build wherever cargo is told to. The scripts of the others expect the folder `target`.
+# `demo`, `test` and `tools` build wherever cargo is told to. The scripts of the others expect the folder `target`.
 ifneq ($(filter-out demo test tools,$(MAKECMDGOALS)),)
 unexport CARGO_TARGET_DIR CARGO_BUILD_TARGET_DIR
 endif
@@ -54,13 +54,11 @@ docs: ## Build the manual as a site with search, into target/manual
 	$(STAGE) "tools" scripts/setup docs
 	$(STAGE) "manual" scripts/build/manual
 
-screenshot: test-packages programs ## Take the README's picture of a failover in the demo, into docs/images
+screenshot: browser-packages programs ## Take the README's picture of a failover in the demo, into docs/images
 	$(STAGE) "font" scripts/setup screenshot
 	$(STAGE) "screenshot" tests/system/dashboard/run --picture
 
-build: ## Build the programs as users run them, into target/release
-	$(STAGE) "tools" scripts/setup build
-	@scripts/build/rocksdb release >/dev/null
+build: release-tools ## Build the programs as users run them, into target/release
 	$(STAGE) "build" $(RELEASE_CARGO) build --locked --release --package leasehold --package leasehold-license-node --bins
 
 dist: $(if $(PROGRAMS),,build) ## Build .deb, .rpm, tarball, image, chart and SBOMs, into target/dist (PROGRAMS=DIR REVISION=1)
@@ -91,7 +89,7 @@ test: ## Show that it works: the tests within one process, and a failover of rea
 	$(STAGE) "examples in the documentation" cargo test --locked --doc --quiet --package leasehold-client
 	$(STAGE) "tests" scripts/test $(ARGS)
 
-system-test: system-test-plan test-packages long-tests test-tools ## Clusters under faults, all SDKs, proxies, PostgreSQL and a browser (ARGS=WORD)
+system-test: system-test-plan browser-packages long-tests test-tools ## Clusters under faults, all SDKs, proxies, PostgreSQL and a browser (ARGS=WORD)
 	$(STAGE) "the runner of release-check" tests/system/scripts/release-check
 	$(STAGE) "the choice of RocksDB" tests/system/scripts/rocksdb
 	$(STAGE) "the installer" tests/system/scripts/setup
@@ -157,6 +155,10 @@ tools:
 	$(STAGE) "tools" scripts/setup build
 	@scripts/build/rocksdb debug >/dev/null
 
+release-tools:
+	$(STAGE) "tools" scripts/setup build
+	@scripts/build/rocksdb release >/dev/null
+
 programs: tools
 	$(STAGE) "programs" cargo build --locked $(UNDER_LOAD) --workspace
 
@@ -173,7 +175,10 @@ long-tests: tools
 	$(STAGE) "long tests" env LEASEHOLD_SIM_SEEDS=$(TEST_SEEDS) $(SYSTEM_TESTS) --workspace --profile long --run-ignored only $(ARGS)
 
 test-packages:
-	$(STAGE) "tools of tests" scripts/setup system-test
+	$(STAGE) "tools of tests" scripts/setup servers
+
+browser-packages:
+	$(STAGE) "tools of tests, with a browser" scripts/setup system-test
 
 test-tools: test-packages test-programs
 	$(STAGE) "SDKs, engines in other languages, Prometheus" scripts/tools/test-tools --prepare

@@ -34,7 +34,7 @@ witness: tools ## The cluster's numbers against what engines saw; note the resul
 callers: tools ## The callers that each fault costs, in a tenth of the seeds; note the results (MINUTES=30 or SEEDS=N)
 	$(STAGE) "service" $(SIMULATOR) --service 0..$$(($(SEEDS) / 10)) $(TIME_LIMIT) --results $(RESULTS)/service.json
 
-members: tools ## Consensus and membership; note the results (MINUTES=30 or SEEDS=N)
+members: release-tools ## Consensus and membership; note the results (MINUTES=30 or SEEDS=N)
 	$(STAGE) "members" $(RUN_OPTIMIZED) --bin leasehold-members-sim -- --seeds 0..$(SEEDS) $(TIME_LIMIT) \
 		--results $(RESULTS)/members.json
 
@@ -50,7 +50,7 @@ cuts: tools ## 10,000 power cuts: each keeps another part of what was not synced
 		--package leasehold-storage after_a_power_cut
 
 # proptest limits the values that filters reject in a whole run, so that limit grows with the cases.
-fuzz: tools ## Send the machines anything that a peer may send, in a release build (CASES=100000)
+fuzz: release-tools ## Send the machines anything that a peer may send, in a release build (CASES=100000)
 	$(STAGE) "fuzzing, $(CASES) cases each" env LEASEHOLD_FUZZ_CASES=$(CASES) PROPTEST_CASES=$(CASES) \
 		PROPTEST_RNG_SEED=$${PROPTEST_RNG_SEED:-$$SRANDOM} PROPTEST_MAX_LOCAL_REJECTS=$$((100 * $(CASES))) \
 		$(RELEASE_CARGO) test --locked --release --package leasehold-machines --package leasehold-types --tests fuzz

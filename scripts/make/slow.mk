@@ -39,7 +39,7 @@ clients: test-tools ## The engines in examples call while their nodes have fault
 	$(STAGE) "engines in three languages" env LEASEHOLD_MINUTES=$(call minutes_or,10) \
 		scripts/tools/test-tools $(MEASURED_TESTS) --test real examples::engines_in_three_languages
 
-dashboard: test-packages programs ## All pages and twelve incidents in Chromium, as root; screenshots in target/dashboard
+dashboard: browser-packages programs ## All pages and twelve incidents in Chromium, as root; screenshots in target/dashboard
 	$(STAGE) "an earlier release, which the tests can't build without a network" scripts/release/released-programs 2-65360e49
 	$(STAGE) "dashboard" tests/system/dashboard/run --all
 
@@ -81,7 +81,7 @@ license-nodes: test-packages test-programs ## Three License Nodes behind nginx t
 office-api: test-packages programs ## Fuzz the License Node's API with schemathesis, and sell licenses with a generated client
 	$(STAGE) "the vendor's API" tests/system/office-api/run --all
 
-scale: tools ## Measure history and dashboard with 1,000 features on seven simulated nodes
+scale: release-tools ## Measure history and dashboard with 1,000 features on seven simulated nodes
 	$(STAGE) "a large cluster" $(RELEASE_CARGO) test --locked --release --package leasehold-admin --lib \
 		scale:: -- --ignored --nocapture
 

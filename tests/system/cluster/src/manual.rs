@@ -42,6 +42,10 @@ pub async fn run_pages(pages: &[&str]) -> (String, [String; 2]) {
     // `timeout` also ends the nodes, which are in its process group.
     let mut shell = Command::new("timeout");
     shell.args(["180", "bash", "-euo", "pipefail", "-c", &script]);
+    // A reader begins without the settings of another cluster.
+    for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("LEASEHOLD_")) {
+        shell.env_remove(name);
+    }
     // The addresses that commands use unless others are given.
     shell.env("LEASEHOLD_ENGINES", format!("{}00", prefixes[0]));
     shell.env("LEASEHOLD_ADMIN", format!("{}01", prefixes[0]));
