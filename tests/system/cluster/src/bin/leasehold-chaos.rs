@@ -213,7 +213,7 @@ fn repeat_command(
 ) -> String {
     let Arguments { seed, engines, minutes, .. } = arguments;
     let mut command = format!(
-        "cargo run -p leasehold-cluster-tests --bin leasehold-chaos -- --seed {seed} \
+        "make programs && target/debug/leasehold-chaos --seed {seed} \
          --engines {engines} --minutes {minutes}"
     );
     if let Some(only) = only.as_ref().and_then(ValueEnum::to_possible_value) {
