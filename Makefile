@@ -39,7 +39,7 @@ STAGE := @scripts/make/stage
 RELEASE_CARGO := env AWS_LC_SYS_NO_JITTER_ENTROPY=0 cargo
 UNDER_LOAD := --config .cargo/under-load.toml
 # The test programs with `test = false`, which `cargo test` and `--tests` leave out.
-SYSTEM_TEST_PROGRAMS := --test={real,attacks,seeds,exhaustive}
+SYSTEM_TEST_PROGRAMS := --test={real,attacks,whole,seeds,exhaustive}
 SYSTEM_TESTS := scripts/make/system-tests $(if $(ARGS),--no-tests warn)
 
 help: ## List the targets
