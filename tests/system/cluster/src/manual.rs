@@ -33,7 +33,8 @@ pub async fn run_pages(pages: &[&str]) -> (String, [String; 2]) {
     let commands: String = texts.flat_map(|text| command_blocks(&text)).collect();
     // The development node's ports are not on the pages, because they are its default.
     let commands = commands.replace("serve --dev &", "serve --dev --listen 127.0.0.1:7400 &");
-    let mut script = format!("trap 'jobs -p | xargs -r kill' EXIT\n{commands}");
+    // This must be the shell's own `kill`, because a minimal system has no such program.
+    let mut script = format!("trap 'kill $(jobs -p) 2>/dev/null || true' EXIT\n{commands}");
     let prefixes = ADDRESS_PREFIXES.map(|address| {
         let free_prefix = format!("127.0.0.1:{}", reserve_port_block().expect("free ports") / 100);
         script = script.replace(address, &free_prefix);
