@@ -119,7 +119,7 @@ slow: ## Run one suite of long tests (T=NAME), or all suites: as root, for hours
 sim: ## Run a long simulation on all cores: that of a cluster, or T=NAME
 	@$(call run,scripts/make/sim.mk,$(or $(T),cluster))
 
-chaos: test-programs scenes ## Faults on real processes under load, as root on disks and around the nodes too (MINUTES=30 SEED=1)
+chaos: test-programs scenes ## Faults on real processes under load, on disks and around the nodes, as root (MINUTES=30 SEED=1)
 	$(STAGE) "a failover during each breakdown" $(SLOW_TESTS) --test real surroundings:: --success-output immediate
 	$(STAGE) "chaos, $(MINUTES) minutes" target/debug/leasehold-chaos --minutes $(MINUTES) --seed $(SEED) \
 		--results docs/internals/results/chaos.json
