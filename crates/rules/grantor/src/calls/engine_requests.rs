@@ -416,7 +416,8 @@ impl Grantor {
             CheckoutState::Departing => return Err(DenialKind::NotReady),
             CheckoutState::Running
                 if self.is_reclaimed_in_error(&receipt, &checkout.lines)
-                    || self.is_claimed_in_error(&receipt, &checkout.lines) =>
+                    || self.is_claimed_in_error(&receipt, &checkout.lines)
+                    || self.would_shrink(&receipt.lines, &checkout.lines) =>
             {
                 return Err(DenialKind::NotReady);
             }
@@ -424,7 +425,9 @@ impl Grantor {
         }
         self.prove_claims(&receipt);
         // If the checkout has expired since the last tick, it ends now.
-        if self.catalog.held_until(renewed_at) <= now.steady {
+        if self.catalog.held_until(renewed_at) <= now.steady
+            && !self.awaits_missing_units(now.steady, receipt.checkout)
+        {
             self.record_expiry(now, receipt.checkout);
             self.end_checkout(now, receipt.checkout);
             if !self.is_from_current_epoch(&receipt) {

@@ -28,9 +28,9 @@ use crate::receipt::{ReceiptLine, ReceiptLines};
 use crate::tenants::reserved_parts::PoolScope;
 use crate::units::pool_balance::{PoolBalance, ReleasedUnits};
 
-/// A checkout that is being transferred to another node is checked for expiry again after this
-/// time. The ledger will soon confirm or refuse the transfer.
-const DEPARTING_RECHECK_MS: u64 = 1_000;
+/// A checkout whose units are on their way to or from this node is checked for expiry again after
+/// this time. The ledger will soon confirm or refuse the transfer.
+const TRANSFER_RECHECK_MS: u64 = 1_000;
 
 /// Units of each feature that are reserved for waiting requests.
 type ReservedUnits = BTreeMap<FeatureId, u64>;
@@ -236,13 +236,16 @@ impl Grantor {
             let Some(checkout) = self.checkouts.get(id) else { continue };
             // If the checkout has ended, `renewed_at` is when it ended. Its record then stays for
             // one more lifetime, so that a late retry of its request is recognized.
-            let held_until = self.catalog.held_until(checkout.renewed_at);
+            let mut held_until = self.catalog.held_until(checkout.renewed_at);
             let in_use_until = checkout.in_use_until().min(held_until);
+            if held_until <= now.steady && self.awaits_missing_units(now.steady, id) {
+                held_until = now.steady + TRANSFER_RECHECK_MS;
+            }
             let is_in_use = checkout.usage.is_in_use();
             self.engines.touch(now.steady, checkout.origin.engine);
             match checkout.state {
                 CheckoutState::Departing => {
-                    self.checkouts.schedule_expiry_check(id, now.steady + DEPARTING_RECHECK_MS)
+                    self.checkouts.schedule_expiry_check(id, now.steady + TRANSFER_RECHECK_MS)
                 }
                 // The checkout was renewed or has ended since this check was scheduled.
                 _ if is_in_use && in_use_until > now.steady => {

@@ -383,7 +383,7 @@ impl Grantor {
         let Some(missing) = self.missing_lines(GrantingRight::Leased, id) else {
             return Vec::new();
         };
-        let feature = |line: &ReceiptLine| self.catalog.spec(line.pool).map(|spec| &spec.feature);
+        let feature = |line: &ReceiptLine| self.feature_of(line);
         let is_needed =
             |line: &ReceiptLine| missing.iter().any(|gap| feature(gap) == feature(line));
         let is_clear = lines.iter().any(is_needed)
@@ -482,9 +482,12 @@ impl Grantor {
     fn answer_moved_renewals(&mut self, now: Now, id: CheckoutId, lines: &ReceiptLines) {
         let Some(checkout_move) = self.moves.remove(id) else { return };
         let right = self.granting_right(now);
+        // The move's own copy of the receipt may name only the lines that were missing.
+        let presented = self.catalog.receipt_keys.open(&checkout_move.receipt_bytes);
+        let is_whole = presented.is_ok_and(|receipt| !self.would_shrink(&receipt.lines, lines));
         let denial_reason = match right {
             GrantingRight::Denied(reason) => Some(reason),
-            _ if self.is_reclaimed_in_error(&checkout_move.receipt, lines) => {
+            _ if !is_whole || self.is_reclaimed_in_error(&checkout_move.receipt, lines) => {
                 Some(DenialKind::NotReady)
             }
             GrantingRight::Leased | GrantingRight::Isolated { .. } => {

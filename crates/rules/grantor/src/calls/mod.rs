@@ -12,6 +12,7 @@ pub(super) mod holders;
 pub(super) mod incoming_moves;
 pub(super) mod merging;
 mod paged_slab;
+mod partial_reclaims;
 mod pool_switch;
 mod sharded_index;
 pub(crate) mod stale_copies;

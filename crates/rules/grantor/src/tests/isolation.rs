@@ -20,7 +20,7 @@ const AUTONOMY_MS: u64 = 60_000;
 
 /// A grantor with ten free units of its own site's set, which it may grant for a minute while it is
 /// isolated. A set for all sites has two units of another feature.
-fn home_fixture() -> GrantorFixture {
+pub(super) fn home_fixture() -> GrantorFixture {
     let eastern_set = LicenseSet {
         autonomy_s: Some(AUTONOMY_MS / 1_000),
         ..with_home("east", production_set("eastern", &[("cpa", 10)]))

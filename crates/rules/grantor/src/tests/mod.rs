@@ -18,6 +18,7 @@ mod lease;
 mod merging;
 mod operations;
 mod operators;
+mod partial_reclaims;
 mod permits;
 mod policy_denials;
 mod queue;

@@ -276,12 +276,12 @@ fn a_checkout_that_comes_with_more_lines_than_a_receipt_holds_is_renewed_with_th
     }
     fixture.advance(AFTER_HEARTBEAT_MS);
     assert_eq!(fixture.grantor.status().running, 1, "the call has arrived");
-    let line = |(allocation, _): &(AllocationId, u64)| ReceiptLine {
-        pool: FIRST_POOL,
+    let line = |(pool, (allocation, _)): (_, &(AllocationId, u64))| ReceiptLine {
+        pool: PoolId(pool),
         allocation: *allocation,
         units: Units::ONE,
     };
-    let receipt_lines: Vec<_> = at_node_2.iter().map(line).collect();
+    let receipt_lines: Vec<_> = (0..).zip(&at_node_2).map(line).collect();
     let renewal = fixture.renew(&make_receipt(2, Epoch(1), 7, &receipt_lines), 1);
     let Some(GrantorResponse::Renewed { receipt: Some(new_receipt), .. }) =
         fixture.answer(renewal).cloned()

@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use leasehold_ledger::command::AllocationAction;
-use leasehold_ledger::id::PoolId;
+use leasehold_ledger::id::{CheckoutId, PoolId};
 use leasehold_ledger::time::Moment;
 use leasehold_messages::{
     AllocationRequest, AllocationResult, FIRST_INQUIRY_NUMBER, LedgerOperation,
@@ -105,6 +105,12 @@ impl OperationQueue {
     /// Actions that the ledger may or may not have applied.
     pub(crate) fn in_flight_actions(&self) -> impl Iterator<Item = &AllocationAction> {
         self.in_flight.iter().flat_map(|in_flight| &in_flight.operation.actions)
+    }
+
+    pub(crate) fn is_reclaim_in_flight(&self, id: CheckoutId) -> bool {
+        self.in_flight_actions().any(
+            |action| matches!(action, AllocationAction::Reclaim { checkout, .. } if *checkout == id),
+        )
     }
 
     /// Whether this is the number of the newest operation whose answer was processed.

@@ -28,6 +28,7 @@ use leasehold_messages::{
 use leasehold_types::limits::{ACTIONS_PER_OPERATION_MAX, RESERVATIONS_MAX, WAIT_MS_MAX};
 
 use crate::Grantor;
+use crate::calls::checkout_table::CheckoutState;
 use crate::calls::hand_over::to_allocation_lines;
 use crate::queue::wait_queue::{GroupDemand, WaiterId};
 use crate::tenants::reserved_parts::PoolScope;
@@ -153,7 +154,7 @@ impl Grantor {
         while actions.len() < MAX_GRANTOR_ACTIONS
             && let Some(action) = self.operations.pop()
         {
-            actions.extend(self.adjust_for_merges(action));
+            actions.extend(self.adjust_queued_action(action));
         }
         actions.extend(self.take_reclaim_actions(now, MAX_GRANTOR_ACTIONS - actions.len()));
         actions.extend(self.take_permit_actions(now.steady, MAX_GRANTOR_ACTIONS - actions.len()));
@@ -162,11 +163,11 @@ impl Grantor {
         actions
     }
 
-    /// Adjusts a queued action to the merges that completed while it waited. A checkout from
+    /// Adjusts a queued action to what has happened while it waited. A checkout from
     /// another node brings its units in a separate (*bound*) allocation, and a merge moves them
     /// into the node's own allocation. So a queued action may name the wrong allocation. `None`:
     /// the action is not needed any more.
-    fn adjust_for_merges(&self, action: AllocationAction) -> Option<AllocationAction> {
+    fn adjust_queued_action(&self, action: AllocationAction) -> Option<AllocationAction> {
         match action {
             // Only bound allocations are returned through the queue, and this one is gone.
             AllocationAction::Return { allocation, .. }
@@ -174,6 +175,11 @@ impl Grantor {
                 if !self.balances.is_bound(allocation) =>
             {
                 None
+            }
+            // A queued reclaim is for only some lines, which are of no use without the others.
+            AllocationAction::Reclaim { checkout, .. } => {
+                let record = self.checkouts.get(checkout)?;
+                (record.state != CheckoutState::Ended).then_some(action)
             }
             AllocationAction::HandOver { checkout, to, lines, tag } => {
                 let record = self.checkouts.get(checkout);
@@ -185,7 +191,6 @@ impl Grantor {
             | AllocationAction::Return { .. }
             | AllocationAction::Release { .. }
             | AllocationAction::EndCall { .. }
-            | AllocationAction::Reclaim { .. }
             | AllocationAction::Forget { .. }
             | AllocationAction::Merge { .. } => Some(action),
         }
