@@ -35,6 +35,7 @@
 //!
 //! **Not simulated:** Raft, whose guarantees are assumed; disks; wire formats.
 
+mod call_checks;
 mod checks;
 mod claim_checks;
 mod clock;

@@ -423,6 +423,7 @@ impl SimWorld {
                 && (self.is_paused(process) || !self.perform_allocator_effects(process));
             for effect in effects {
                 self.check_answer(process, &effect);
+                self.check_call_is_covered(process, &effect);
                 self.check_tenant_answer(process, &effect);
                 self.maybe_pause_mid_step(process);
                 if self.is_paused(process) {

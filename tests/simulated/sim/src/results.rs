@@ -22,7 +22,8 @@ const FAULT_PREFIX: &str = "fault ";
 
 /// The rules that the simulator checks. Each text ends with the moments at which the rule is
 /// checked.
-const CHECKS: [&str; 22] = [
+const CHECKS: [&str; 23] = [
+    "a license has all units that its engine has asked for, after each grant and renewal",
     "units in valid checkouts <= allocated units, in true time, after each grant, renewal and \
      commit",
     "per pool reserve + live + frozen = entitled units, after every command",

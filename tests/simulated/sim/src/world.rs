@@ -17,6 +17,7 @@ use leasehold_ledger::time::Moment;
 use leasehold_ledger::{ActivationCause, Ledger, SetTable};
 use leasehold_types::entitlement::Date;
 
+use crate::call_checks::RequestedUnits;
 use crate::clock::{LocalClock, MS, NOON_TO_MIDNIGHT_MS, SECOND, TrueTime};
 use crate::engine::{EngineStage, NodeSlot, SimEngine};
 use crate::entitlements::{EntitlementGenerator, receipt_keys};
@@ -82,6 +83,7 @@ pub(crate) struct SimWorld {
     pub(crate) over_issued: u64,
     /// When the ledger last moved each checkout.
     pub(crate) moved_at: BTreeMap<CheckoutId, TrueTime>,
+    pub(crate) requested_units: RequestedUnits,
     /// The checkouts that were reclaimed, with the allocations that their units came from.
     pub(crate) reclaimed: BTreeSet<(CheckoutId, AllocationId)>,
     /// Allocations that no node may grant from any more.
@@ -189,6 +191,7 @@ impl SimWorld {
             lost_calls: Vec::new(),
             over_issued: 0,
             moved_at: BTreeMap::new(),
+            requested_units: RequestedUnits::new(),
             reclaimed: BTreeSet::new(),
             ended_allocations: BTreeSet::new(),
             ended_epochs: BTreeSet::new(),

@@ -37,7 +37,8 @@ fn rare_histories_break_no_rule() {
         let failures = run_many(seed..seed + 1, TO_THE_END).failures;
         assert_eq!(failures.first().map(SeedReport::describe_failure), None);
     }
-    for seed in [279, 341, 510, 528, 666, 1_183, 1_498, 1_965, 2_205, 3_193, 4_039, 5_738] {
+    for seed in [279, 341, 510, 528, 666, 1_183, 1_498, 1_965, 2_205, 3_193, 4_039, 5_738, 700_318]
+    {
         let failures = run_two_sites_many(seed..seed + 1, TO_THE_END).failures;
         assert_eq!(failures.first().map(SeedReport::describe_failure), None);
     }
