@@ -218,6 +218,21 @@ fn a_running_call_gets_substitute_units_before_requests_at_other_nodes_are_serve
     assert_eq!(fixture.answer(new_request), None);
 }
 
+/// Regression: the newest recall counted alone, so new callers here overtook the oldest request.
+#[test]
+fn a_recall_for_a_third_node_does_not_hide_a_request_that_has_waited_longer() {
+    let mut fixture = GrantorFixture::with_lease(vec![production_set("all", &[("cpa", 1)])]);
+    let receipt = fixture.expect_granted(1, &[("cpa", 1)]);
+    for waited_ms in [5_000, 0] {
+        let recall = Recall { pool: FIRST_POOL, units: 1, waited_ms };
+        fixture.grantor.handle_recall(fixture.now(), &[recall]);
+    }
+    fixture.is_connected = false;
+    fixture.checkin(&receipt);
+    let new_request = fixture.checkout(2, &[("cpa", 1)]);
+    assert_eq!(fixture.answer(new_request), None);
+}
+
 /// Until the old receipt of a call on substitute units has expired, its engine may still use the
 /// call's own units. Regression: a call got substitute units while its own units were on their way
 /// here. When these arrived, the grantor returned them at once. But the engine still used them

@@ -31,7 +31,7 @@ use leasehold_ledger::command::AllocationAction;
 use leasehold_ledger::id::{FeatureId, PoolId};
 use leasehold_ledger::time::{Moment, Now};
 use leasehold_ledger::units::Units;
-use leasehold_messages::{AllocationRequest, Recall};
+use leasehold_messages::{AllocationRequest, Recall, has_priority_over};
 
 use crate::Grantor;
 use crate::tenants::reserved_parts::PoolScope;
@@ -104,8 +104,13 @@ impl HeadroomState {
         self.recalled.insert(pool, units);
     }
 
-    /// Records that requests at another node still need `units` units after a recall.
+    /// Records that requests at another node still need `units` units after a recall. A recall for a
+    /// third node does not hide requests that have priority over its own.
     pub(crate) fn record_remote_waiters(&mut self, now: Moment, recall: Recall, units: u64) {
+        let known_ms = self.remote_wait_ms(now, recall.pool);
+        if known_ms.is_some_and(|known_ms| has_priority_over(known_ms, recall.waited_ms)) {
+            return;
+        }
         let waiting_since = Moment(now.0.saturating_sub(recall.waited_ms));
         self.remote_waiters.insert(
             recall.pool,
