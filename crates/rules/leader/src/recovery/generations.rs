@@ -3,7 +3,8 @@
 //! only one side stops.
 //!
 //! The later recovery wins, because it is the operator's last decision. But a side that serves
-//! callers never stops for one that doesn't: a rebuild that is still waiting stops instead.
+//! callers never stops for one that doesn't: a rebuild that is still waiting stops instead. Wrong clocks
+//! can give two recoveries the same time. Then their hashes decide.
 
 use leasehold_ledger::id::Digest;
 
@@ -19,17 +20,19 @@ pub struct GenerationStanding {
 }
 
 impl GenerationStanding {
-    /// Whether a recovery has separated the two. A sealed survivor has a new generation, too, but
-    /// still the same ledger as the others.
+    /// Whether a recovery has separated the two. A survivor that waits for the recovered ledger has a new
+    /// generation, too, but still the same time as the others, and no leader.
     #[must_use]
     pub fn competes_with(&self, other: &Self) -> bool {
-        self.hash != other.hash && self.recovered_unix_ms != other.recovered_unix_ms
+        self.hash != other.hash
+            && (self.recovered_unix_ms != other.recovered_unix_ms
+                || (self.has_leader && other.has_leader))
     }
 
     /// Whether this node must stop, because a node of this competing generation runs.
     #[must_use]
     pub fn yields_to(&self, other: &Self) -> bool {
-        if self.recovered_unix_ms > other.recovered_unix_ms {
+        if (self.recovered_unix_ms, self.hash.0) > (other.recovered_unix_ms, other.hash.0) {
             self.is_closed && other.is_serving()
         } else {
             other.is_serving() || !self.is_serving()
@@ -53,6 +56,26 @@ mod tests {
                 GenerationStanding { hash, recovered_unix_ms: number.into(), has_leader, is_closed }
             },
         )
+    }
+
+    #[test]
+    fn of_two_recoveries_with_the_same_time_exactly_one_stops_once_both_have_a_leader() {
+        let at_same_time = |number| {
+            standings(number).map(|side| GenerationStanding { recovered_unix_ms: 7, ..side })
+        };
+        let stops =
+            |own: &GenerationStanding, other| own.competes_with(other) && own.yields_to(other);
+        let (first, second) = (at_same_time(1), at_same_time(2));
+        for one in &first {
+            for other in &second {
+                let stopped = u8::from(stops(one, other)) + u8::from(stops(other, one));
+                assert_eq!(
+                    stopped,
+                    u8::from(one.has_leader && other.has_leader),
+                    "{one:?} {other:?}"
+                );
+            }
+        }
     }
 
     #[test]
