@@ -297,7 +297,8 @@ impl Grantor {
         let expiry_at = self.checkouts.next_expiry_check();
         let queue_at = self.queue.next_wake();
         let permits_at = self.permit_queue.next_wake(may_send);
-        let move_at = self.moves.next_deadline();
+        let move_at =
+            self.moves.next_deadline().into_iter().chain(self.outgoing_moves.next_deadline()).min();
         [operation_at, merge_at, return_at, expiry_at, queue_at, permits_at, move_at]
             .into_iter()
             .chain([self.autonomy.next_review_at, self.inheritance.grace_ends_at()])
@@ -326,6 +327,7 @@ impl Grantor {
         self.time_out_waiters(now);
         self.time_out_permit_waiters(now);
         self.time_out_moves(now);
+        self.answer_slow_hand_overs(now);
         self.remove_abandoned_substitutes();
         self.open_or_renew_lease(now);
         if self.permit_queue.needs_serving() {

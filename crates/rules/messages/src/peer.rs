@@ -176,9 +176,10 @@ pub enum HandOverOutcome {
     Ended,
     /// The checkout can't be moved now.
     NotNow,
-    /// The node is closing its lease, so the checkout can be reclaimed in a moment. Needs format
-    /// level 4.
-    Stopping,
+    /// The checkout's units are available in a moment: the node is closing its lease, or waits for
+    /// the commit of the hand-over. Needs format level 4.
+    #[serde(rename = "Stopping")]
+    Soon,
 }
 
 /// A request that a grantor sends. `HandOver` and `ForwardCheckin` go to the node that has the

@@ -21,6 +21,7 @@ use leasehold_messages::ResponseTicket;
 
 use crate::EngineSlot;
 use crate::calls::hand_over::{ExpiringCheckoutSet, to_allocation_lines};
+use crate::calls::slow_moves::SlowMoves;
 use crate::invariant::GrantorInvariantError;
 use crate::message::EngineUsage;
 use crate::queue::wait_queue::{QueueKey, WaitQueue};
@@ -54,6 +55,8 @@ pub(crate) struct CheckoutMove {
     pub(crate) is_partly_here: bool,
     /// The call may lapse before its own units can come, so it may borrow reserved ones.
     pub(crate) is_urgent: bool,
+    /// The move continues an earlier attempt, and has not asked the ledger itself.
+    pub(crate) is_resumed: bool,
     /// The call has ended, and its engine renews only to free its units. So it takes no substitute.
     pub(crate) has_call_ended: bool,
     /// [`EngineUsage::uncounted_ms`] at `started_at`.
@@ -135,10 +138,7 @@ pub(crate) struct CheckoutMoves {
     /// Checkouts that were renewed without stating the receipt's age, so they may have ended long
     /// ago. Each is remembered for one checkout TTL: see `Grantor::should_defer_reclaim`.
     pub(crate) receipts_without_age: ExpiringCheckoutSet,
-    /// Checkouts whose units the ledger has just withheld: see `Grantor::try_known_substitution`.
-    pub(crate) withheld: ExpiringCheckoutSet,
-    /// Moves that timed out before their reclaim was sent: see `unsent_reclaims.rs`.
-    pub(crate) unsent: BTreeMap<CheckoutId, CheckoutMove>,
+    pub(crate) slow: SlowMoves,
 }
 
 /// Secondary indexes, derived from `CheckoutMoves::by_checkout`.
@@ -229,7 +229,7 @@ impl CheckoutMoves {
     pub(crate) fn insert(&mut self, checkout_move: CheckoutMove) {
         let id = checkout_move.receipt.checkout;
         debug_assert!(!self.by_checkout.contains_key(&id), "each checkout has at most one move");
-        self.unsent.remove(&id);
+        self.slow.forget_unsent(id);
         self.index.deadlines.insert((checkout_move.deadline(), id));
         self.index.enter_phase(id, &checkout_move);
         self.by_checkout.insert(id, checkout_move);

@@ -88,7 +88,7 @@ impl Grantor {
 
     /// Tells the ledger that a call with frozen units was checked in.
     pub(crate) fn end_frozen_call(&mut self, receipt: &Receipt) {
-        self.moves.unsent.remove(&receipt.checkout);
+        self.moves.slow.forget_unsent(receipt.checkout);
         if self.has_claims && self.operations.queued_count() < QUEUED_ACTIONS_MAX {
             self.operations.push(AllocationAction::EndCall {
                 checkout: receipt.checkout,

@@ -7,7 +7,7 @@
 //! 2. It asks the ledger (the Raft-replicated record of which node holds which license units) to
 //!    move the checkout's units to the other node.
 //! 3. It reports the outcome to that node. If the ledger has refused, the checkout keeps running
-//!    here.
+//!    here. If the commit is slow, the grantor answers before it, so as not to be taken for dead.
 //!
 //! The grantor remembers a *departed* checkout until its old receipts have expired, so that it does
 //! not mistake it for one that has ended.
@@ -26,11 +26,16 @@ use crate::lease::granting_right::GrantingRight;
 use crate::message::GrantorResponse;
 use crate::receipt::{Receipt, ReceiptLine};
 
+/// The other node waits 700 ms for an answer. After that, it asks for no more checkouts for a while.
+const ANSWER_TIMEOUT_MS: u64 = 500;
+
 /// Checkouts that are leaving this node, and those that have left.
 #[derive(Debug, Default)]
 pub(crate) struct OutgoingMoves {
     /// Checkouts that the ledger was asked to move.
     departing: BTreeMap<CheckoutId, PendingHandOver>,
+    /// When the requests for each of them must be answered.
+    answers_due: VecDeque<(Moment, CheckoutId)>,
     /// Checkouts that were handed over, and when their old receipts must have expired.
     pub(crate) departed: ExpiringCheckoutSet,
 }
@@ -49,6 +54,10 @@ struct PendingHandOver {
 impl OutgoingMoves {
     pub(crate) fn has_departing(&self) -> bool {
         !self.departing.is_empty()
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Moment> {
+        self.answers_due.front().map(|(at, _)| *at)
     }
 
     /// Checks that every checkout which the ledger was asked to move is marked as departing. The
@@ -82,7 +91,7 @@ impl Grantor {
         ticket: ResponseTicket,
     ) {
         let outcome = match self.catalog.receipt_keys.open(receipt_bytes) {
-            Ok(_) if self.lease.is_retired && self.has_claims => Some(HandOverOutcome::Stopping),
+            Ok(_) if self.lease.is_retired && self.has_claims => Some(HandOverOutcome::Soon),
             // A grantor whose lease has ended can't tell which checkouts still run here: other
             // nodes may have taken them over.
             Ok(_) if self.no_lease_reason(now).is_some() => Some(HandOverOutcome::NotNow),
@@ -95,6 +104,20 @@ impl Grantor {
             self.answer(ticket, GrantorResponse::HandOver(outcome));
         }
         self.send_next_operation(now);
+    }
+
+    /// Answers the requests whose commit is slow. Their checkouts keep departing, and the other node
+    /// finds them in a later view.
+    pub(crate) fn answer_slow_hand_overs(&mut self, now: Now) {
+        let outcome = if self.has_claims { HandOverOutcome::Soon } else { HandOverOutcome::NotNow };
+        while let Some((_, id)) =
+            self.outgoing_moves.answers_due.pop_front_if(|(at, _)| *at <= now.steady)
+        {
+            let Some(departing) = self.outgoing_moves.departing.get_mut(&id) else { continue };
+            for ticket in std::mem::take(&mut departing.tickets) {
+                self.answer(ticket, GrantorResponse::HandOver(outcome));
+            }
+        }
     }
 
     /// Returns the outcome if it is known at once. `None`: the response is deferred until the
@@ -131,7 +154,7 @@ impl Grantor {
         };
         match checkout.state {
             CheckoutState::Ended => return Some(HandOverOutcome::Ended),
-            CheckoutState::Departing => return self.join_hand_over(id, to, ticket),
+            CheckoutState::Departing => return self.join_hand_over(now, id, to, ticket),
             CheckoutState::Running => {}
         }
         checkout.state = CheckoutState::Departing;
@@ -140,10 +163,10 @@ impl Grantor {
         // The other node may count the call before this one learns that it has moved.
         self.stop_counting(now.steady, id, CheckoutUsage::HeldBack);
         let departing =
-            PendingHandOver { to, tickets: vec![ticket], receipt, requested_at: now.steady };
+            PendingHandOver { to, tickets: Vec::new(), receipt, requested_at: now.steady };
         self.outgoing_moves.departing.insert(id, departing);
         self.operations.push(AllocationAction::HandOver { checkout: id, to, lines, tag });
-        None
+        self.join_hand_over(now, id, to, ticket)
     }
 
     /// Gets back the lines of a running checkout that were frozen while this node was isolated, and
@@ -163,10 +186,10 @@ impl Grantor {
         true
     }
 
-    /// Handles a request for a checkout that is already departing. If the same node retries its
-    /// request, it waits for the same answer.
+    /// Lets a request wait for a departing checkout, if that goes to the node that asks.
     fn join_hand_over(
         &mut self,
+        now: Now,
         id: CheckoutId,
         to: NodeId,
         ticket: ResponseTicket,
@@ -174,6 +197,7 @@ impl Grantor {
         match self.outgoing_moves.departing.get_mut(&id) {
             Some(departing) if departing.to == to => {
                 departing.tickets.push(ticket);
+                self.outgoing_moves.answers_due.push_back((now.steady + ANSWER_TIMEOUT_MS, id));
                 None
             }
             Some(_) | None => Some(HandOverOutcome::NotNow),

@@ -32,7 +32,7 @@
 //! | 0 s | X dies, just after a heartbeat. |
 //! | 3.0 s | An engine renews here. The ledger refuses the reclaim, because X's lease is live. |
 //! | 3.1 s | The hand-over request to X fails. The move waits. |
-//! | 4.0 s | The renewal has waited 1 s, and gets "not ready". Each retry starts a new move. |
+//! | 4.0 s | The renewal has waited 1 s, and gets "not ready". Each retry starts a new move (see `slow_moves.rs`). |
 //! | 10.1 s | The leader ends X's lease. |
 //! | 11 s | The next view shows that. The reclaim succeeds, and the engine gets a new receipt. |
 
@@ -57,8 +57,6 @@ use crate::{EngineSlot, Grantor};
 /// request, and waits 2 s for the answer. So one slow checkout must not delay the others for longer
 /// than this.
 pub(crate) const MOVE_RESPONSE_TIMEOUT_MS: u64 = 1_000;
-/// How long an attempt is remembered: enough for an engine to ask the other nodes and come back.
-pub(crate) const RETRY_MEMORY_MS: u64 = 5_000;
 /// The delay before the heartbeat that fetches handed-over checkouts. With this delay, one
 /// heartbeat fetches all checkouts that arrive together.
 const EARLY_HEARTBEAT_DELAY_MS: u64 = 20;
@@ -117,7 +115,7 @@ impl Grantor {
         if is_new_move && (is_isolated || self.moves.should_skip_request(now.steady, source, id)) {
             self.start_substitution(id, Some(source));
         } else if is_new_move {
-            self.try_known_substitution(now, id);
+            self.resume_move(now, id);
         }
         if is_isolated {
             // This node is isolated and gets no more units, so try its free units at once.
@@ -178,6 +176,7 @@ impl Grantor {
             checkin: None,
             is_partly_here,
             is_urgent,
+            is_resumed: false,
             has_call_ended: false,
             uncounted_ms: 0,
             age_ms,
@@ -239,7 +238,6 @@ impl Grantor {
 
     /// Handles the ledger's response to a reclaim. The view in that response is applied afterwards.
     pub(crate) fn on_reclaim_outcome(&mut self, now: Now, id: CheckoutId, outcome: &ActionOutcome) {
-        self.note_whether_withheld(now, id, outcome);
         if self
             .moves
             .get(id)
@@ -279,7 +277,7 @@ impl Grantor {
 
     /// Asks the node that has the checkout to hand it over, or to end it if the engine has checked
     /// it in.
-    fn request_hand_over(&mut self, now: Now, id: CheckoutId, node: NodeId) {
+    pub(super) fn request_hand_over(&mut self, now: Now, id: CheckoutId, node: NodeId) {
         let source = self.moves.source_node(node);
         if self.has_pending_checkin(id) {
             self.forward_checkin(now, id, source);
@@ -322,8 +320,8 @@ impl Grantor {
                 self.lease.schedule_early_heartbeat(now.steady + EARLY_HEARTBEAT_DELAY_MS);
             }
             Some(HandOverOutcome::Ended) => self.finish_move_as_ended(now, id),
-            // The reclaim is retried when a view shows that the lease has ended.
-            Some(HandOverOutcome::Stopping)
+            // A view will bring the units, or show that the lease has ended.
+            Some(HandOverOutcome::Soon)
                 if self
                     .moves
                     .get(id)
@@ -331,7 +329,7 @@ impl Grantor {
             Some(HandOverOutcome::NotNow) | None if self.has_pending_checkin(id) => {
                 self.forward_checkin(now, id, source);
             }
-            Some(HandOverOutcome::NotNow | HandOverOutcome::Stopping) | None => {
+            Some(HandOverOutcome::NotNow | HandOverOutcome::Soon) | None => {
                 self.start_substitution(id, Some(source))
             }
         }
@@ -581,7 +579,7 @@ impl Grantor {
             });
             let Some((keep_move, tickets)) = timed_out else { continue };
             if !keep_move && let Some(timed_out) = self.moves.remove(id) {
-                self.keep_unsent_reclaim(timed_out);
+                self.remember_timed_out_move(now.steady, timed_out);
             }
             tickets.into_iter().for_each(|ticket| self.deny(ticket, DenialKind::NotReady));
         }

@@ -15,7 +15,7 @@ mod paged_slab;
 mod partial_reclaims;
 mod pool_switch;
 mod sharded_index;
+pub(super) mod slow_moves;
 pub(crate) mod stale_copies;
 mod substitution;
-mod unsent_reclaims;
 mod validation;

@@ -15,14 +15,12 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_ledger::command::ActionOutcome;
 use leasehold_ledger::id::{AllocationId, CheckoutId, FeatureId, PoolId, TenantId};
 use leasehold_ledger::time::{Moment, Now};
 use leasehold_messages::{Denial, DenialKind, FeatureUnits};
 
 use crate::Grantor;
 use crate::calls::checkout_moves::{MovePhase, SourceNode, SubstituteUnits};
-use crate::calls::incoming_moves::RETRY_MEMORY_MS;
 use crate::queue::wait_queue::{Waiter, WaiterKind};
 use crate::receipt::{ReceiptLine, ReceiptLines};
 use crate::tenants::reserved_parts::PoolReach;
@@ -44,43 +42,6 @@ impl Grantor {
         let (lines, reclaimable): (Vec<_>, Vec<_>) =
             lines.partition(|line| withheld.contains(&line.allocation));
         self.substitute_lines(id, None, &lines, reclaimable);
-    }
-
-    /// Remembers the outcome of a reclaim for the next attempt, even if its move has timed out.
-    pub(crate) fn note_whether_withheld(
-        &mut self,
-        now: Now,
-        id: CheckoutId,
-        outcome: &ActionOutcome,
-    ) {
-        // Remove up to two expired entries for each new one, so that the set shrinks over time.
-        self.moves.withheld.take_expired(now.steady, 2);
-        if matches!(outcome, ActionOutcome::Withheld { .. }) {
-            self.moves.withheld.insert(id, now.steady + RETRY_MEMORY_MS);
-        } else {
-            self.moves.withheld.remove(id);
-        }
-    }
-
-    /// Gives free units at once to a call whose own were just withheld for an autonomy. If commits are
-    /// slow, another reclaim would use up the attempt, and the free units would follow the engine's
-    /// retries from node to node without meeting one.
-    pub(crate) fn try_known_substitution(&mut self, now: Now, id: CheckoutId) {
-        let Some(checkout_move) = self.moves.get(id) else { return };
-        let is_withheld = self.moves.withheld.expires_at(id).is_some_and(|at| now.steady < at)
-            && checkout_move.receipt.lines.iter().all(|line| self.catalog.has_autonomy(line.pool));
-        // No new leader would free unlimited units.
-        let is_withheld = is_withheld
-            || (self.catalog.are_unlimited(&checkout_move.receipt.lines)
-                && !self.lease.has_leader(now.steady, self.catalog.timings()));
-        if !is_withheld || checkout_move.has_call_ended || self.outgoing_moves.departed.contains(id)
-        {
-            return;
-        }
-        self.start_substitution(id, None);
-        self.serve_queue(now);
-        // If no unit was free, the move is still there, and its own units may be available by now.
-        self.moves.set_phase(id, MovePhase::ReclaimPending);
     }
 
     /// Queues a move for free units of the same features as `lines`. `source`: the node that may

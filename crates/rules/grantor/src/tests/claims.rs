@@ -60,7 +60,7 @@ fn a_call_that_has_switched_sets_gets_no_units_that_a_late_renewal_has_reclaimed
 fn a_call_takes_no_substitute_while_its_node_closes_its_lease() {
     let (mut fixture, receipt) = with_call_at_node_2();
     let renewal = fixture.renew(&receipt, 10_000);
-    fixture.answer_hand_over(decode_receipt(&receipt).checkout, Some(HandOverOutcome::Stopping));
+    fixture.answer_hand_over(decode_receipt(&receipt).checkout, Some(HandOverOutcome::Soon));
     fixture.advance(500);
     assert_eq!(fixture.answer(renewal), None);
 }
@@ -90,7 +90,7 @@ fn denials_beside_the_units_of_a_failed_node_do_not_count_as_a_lack_of_licenses(
 }
 
 /// Node 2 has granted one of nine units, and sends no heartbeats.
-fn with_call_at_node_2() -> (GrantorFixture, Vec<u8>) {
+pub(super) fn with_call_at_node_2() -> (GrantorFixture, Vec<u8>) {
     let mut fixture = GrantorFixture::with_lease(vec![production_set("all", &[("cpa", 9)])]);
     fixture.replica.ledger = at_claims_level(fixture.replica.ledger.clone());
     let allocation = fixture.draw_at(2, FIRST_POOL, 1);

@@ -25,7 +25,7 @@ use leasehold_types::entitlement::{Date, LicenseSet};
 
 use crate::message::{CheckoutItem, CheckoutLifetime, EngineUsage, GrantorEffect, GrantorResponse};
 use crate::receipt::{Receipt, ReceiptKey, ReceiptLine, ReceiptLines};
-use crate::{EngineSlot, Grantor, GrantorConfig};
+use crate::{AutonomyRecord, EngineSlot, Grantor, GrantorConfig};
 
 /// 2026-11-25, noon. The ledger of the fixture starts on this day.
 const WALL_MS: i64 = 1_795_608_000_000;
@@ -46,6 +46,9 @@ pub(super) struct GrantorFixture {
     pub(super) replica: Replica,
     pub(super) allocator: Allocator,
     now: Now,
+    /// The number of the grantor's process, and the record on its disk.
+    process: u8,
+    record: AutonomyRecord,
     last_ticket: ResponseTicket,
     answers: BTreeMap<ResponseTicket, GrantorResponse>,
     /// Whether the allocator receives the grantor's requests and responds to them.
@@ -72,6 +75,8 @@ impl GrantorFixture {
             replica,
             allocator: Allocator::new(now),
             now,
+            process: 1,
+            record: AutonomyRecord::default(),
             last_ticket: 0,
             answers: BTreeMap::new(),
             is_connected: true,
@@ -86,6 +91,15 @@ impl GrantorFixture {
         fixture.advance(20);
         assert!(fixture.grantor.status().grant_until.is_some(), "the grantor may grant units");
         fixture
+    }
+
+    /// Replaces the grantor, as after a crash. The next one reaches the leader.
+    pub(super) fn restart(&mut self) {
+        self.process += 1;
+        self.grantor = Grantor::new(self.grantor.config.clone());
+        self.grantor.load_record(self.record.clone());
+        self.is_connected = true;
+        self.deliver_catalog();
     }
 
     /// Gives the grantor the newest catalog of the ledger.
@@ -284,7 +298,10 @@ impl GrantorFixture {
                     {
                         self.run_allocator_request(&request);
                     }
-                    GrantorEffect::SaveRecord(_) => self.grantor.on_record_saved(self.now),
+                    GrantorEffect::SaveRecord(record) => {
+                        self.record = *record;
+                        self.grantor.on_record_saved(self.now);
+                    }
                     GrantorEffect::SendRequest(request) => self.unanswered.push(request),
                 }
             }
@@ -299,9 +316,9 @@ impl GrantorFixture {
             PeerRequest::OpenLease { after } => {
                 let open = OpenLeaseRequest {
                     node,
-                    process: process(1),
+                    process: process(self.process),
                     after: *after,
-                    ended_processes: Vec::new(),
+                    ended_processes: (1..self.process).map(process).collect(),
                     has_surrendered: self.grantor.has_surrendered(),
                 };
                 self.allocator.handle_open(now, &self.replica, open, 1);

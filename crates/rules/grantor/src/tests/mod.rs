@@ -24,6 +24,7 @@ mod policy_denials;
 mod queue;
 mod running_calls;
 mod simulator_regressions;
+mod slow_moves;
 mod stale_catalog;
 mod start_check;
 mod switch_pool;

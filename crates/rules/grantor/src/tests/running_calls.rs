@@ -16,7 +16,7 @@ use leasehold_types::limits::LINES_PER_RECEIPT_MAX;
 
 use super::harness::*;
 use crate::calls::checkout_table::EXPIRY_BUCKET_MS;
-use crate::calls::incoming_moves::RETRY_MEMORY_MS;
+use crate::calls::slow_moves::RETRY_MEMORY_MS;
 use crate::message::GrantorResponse;
 use crate::receipt::ReceiptLine;
 

@@ -347,7 +347,8 @@ impl Grantor {
         let mut reclaims = Vec::new();
         for (action, outcome) in actions.iter().zip(outcomes) {
             match action {
-                AllocationAction::Reclaim { checkout, .. } => {
+                AllocationAction::Reclaim { checkout, lines, .. } => {
+                    self.remember_reclaim_outcome(now.steady, *checkout, lines, outcome);
                     self.on_reclaim_outcome(now, *checkout, outcome);
                     reclaims.push(*checkout);
                 }

@@ -148,7 +148,9 @@ impl Grantor {
         if self.inheritance.resumed_epoch.is_none() {
             self.inheritance.grace = Some(GracePeriod { ends_at, ..GracePeriod::default() });
         }
-        // This also makes the node delete their forwarding records.
+        // The record names a hand-over before its commit. One that the ledger lacks now will never happen,
+        // and its call may claim its units. The others make the node delete their forwarding records.
+        self.outgoing_moves.departed.clear();
         autonomy
             .handed_over
             .iter()

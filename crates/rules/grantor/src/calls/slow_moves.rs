@@ -1,0 +1,191 @@
+//! Lets a slow move continue where it was (see `incoming_moves.rs`).
+//!
+//! A renewal waits one second for its move. On slow disks, each commit takes longer than that, so a move
+//! that began anew with each renewal would never get beyond its first step. Therefore the grantor
+//! remembers for some seconds how far a move has come:
+//!
+//! | the move has timed out, and | the next renewal |
+//! |---|---|
+//! | the units are at a node with a lease, or may be | asks that node for a hand-over |
+//! | the ledger has withheld them | takes a substitute |
+//! | their node's lease has ended, but the reclaim was not sent | finds them here, because the next operation reclaims them |
+//!
+//! Only a renewal starts the next step, with its own receipt, age and usage. A move that simply stayed would
+//! never become urgent, would block newer receipts, and would bill the work of a denied renewal.
+
+use std::collections::BTreeMap;
+
+use leasehold_ledger::command::{ActionOutcome, AllocationAction, AllocationLine};
+use leasehold_ledger::id::{AllocationId, CheckoutId};
+use leasehold_ledger::time::{Moment, Now};
+use leasehold_types::limits::ACTIONS_PER_OPERATION_MAX;
+
+use crate::Grantor;
+use crate::calls::checkout_moves::{CheckoutMove, MovePhase, SourceNode};
+use crate::calls::hand_over::{ExpiringCheckoutSet, to_allocation_lines};
+
+/// How long an attempt is remembered: enough for an engine to ask the other nodes and come back.
+pub(crate) const RETRY_MEMORY_MS: u64 = 8_000;
+
+#[derive(Debug, Default)]
+pub(crate) struct SlowMoves {
+    findings: BTreeMap<CheckoutId, Finding>,
+    expiries: ExpiringCheckoutSet,
+    /// Moves that timed out while they waited for the next operation. If that left between two
+    /// attempts of an engine, it would lack the call, which can't afford to wait for another one.
+    unsent: BTreeMap<CheckoutId, CheckoutMove>,
+}
+
+/// Where the units of these lines were. Another receipt of the call may lead elsewhere.
+#[derive(Debug)]
+struct Finding {
+    lines: Vec<AllocationLine>,
+    place: UnitsPlace,
+}
+
+#[derive(Debug)]
+enum UnitsPlace {
+    LiveAt(SourceNode),
+    /// `is_reported`: a renewal has waited for a substitute since, so the leader may have sent one.
+    Withheld {
+        allocations: Vec<AllocationId>,
+        is_reported: bool,
+    },
+}
+
+impl SlowMoves {
+    pub(crate) fn forget_unsent(&mut self, id: CheckoutId) {
+        self.unsent.remove(&id);
+    }
+
+    fn remember(&mut self, now: Moment, id: CheckoutId, finding: Finding) {
+        // Two expired entries go for each new one, so that the table shrinks over time.
+        for expired in self.expiries.take_expired(now, 2) {
+            self.findings.remove(&expired);
+        }
+        self.expiries.insert(id, now + RETRY_MEMORY_MS);
+        self.findings.insert(id, finding);
+    }
+
+    fn take(&mut self, now: Moment, id: CheckoutId) -> Option<Finding> {
+        let is_fresh = self.expiries.expires_at(id).is_some_and(|at| now < at);
+        self.findings.remove(&id).filter(|_| is_fresh)
+    }
+}
+
+impl Grantor {
+    /// Call this before the outcome is applied to the move, if there still is one.
+    pub(crate) fn remember_reclaim_outcome(
+        &mut self,
+        now: Moment,
+        id: CheckoutId,
+        lines: &[AllocationLine],
+        outcome: &ActionOutcome,
+    ) {
+        let is_awaited =
+            self.moves.get(id).is_some_and(|waiting| waiting.phase == MovePhase::ReclaimInFlight);
+        let place = match outcome {
+            ActionOutcome::LiveAt { node } if !is_awaited && *node != self.config.node => {
+                UnitsPlace::LiveAt(self.moves.source_node(*node))
+            }
+            ActionOutcome::Withheld { allocations } => {
+                UnitsPlace::Withheld { allocations: allocations.clone(), is_reported: is_awaited }
+            }
+            ActionOutcome::LiveAt { .. }
+            | ActionOutcome::Done
+            | ActionOutcome::Drawn { .. }
+            | ActionOutcome::Merged { .. }
+            | ActionOutcome::Refused(_) => return drop(self.moves.slow.take(now, id)),
+        };
+        self.moves.slow.remember(now, id, Finding { lines: lines.to_vec(), place });
+    }
+
+    pub(crate) fn remember_timed_out_move(&mut self, now: Moment, timed_out: CheckoutMove) {
+        let id = timed_out.receipt.checkout;
+        let issuer = SourceNode::from_receipt(&timed_out.receipt);
+        if timed_out.checkin.is_some() || timed_out.has_call_ended || timed_out.is_partly_here {
+            return;
+        }
+        let source = match timed_out.phase {
+            // Only if that lease has ended. Otherwise the call could end there, and its units go to another.
+            MovePhase::ReclaimPending if !self.moves.may_have_live_lease(issuer) => {
+                if !self.moves.receipts_without_age.contains(id)
+                    && self.moves.slow.unsent.len() < ACTIONS_PER_OPERATION_MAX
+                {
+                    self.moves.slow.unsent.insert(id, timed_out);
+                }
+                return;
+            }
+            MovePhase::ReclaimPending | MovePhase::ReclaimInFlight => issuer,
+            MovePhase::HandingOver(source) => source,
+            MovePhase::Arriving
+            | MovePhase::AwaitingSubstitute { .. }
+            | MovePhase::ForwardingCheckin(_) => return,
+        };
+        // This is only a guess, so at least every second attempt asks the ledger.
+        let is_known = self.moves.slow.findings.contains_key(&id);
+        if !timed_out.is_resumed && !is_known && source.node != self.config.node {
+            let lines = to_allocation_lines(&timed_out.receipt.lines);
+            self.moves.slow.remember(now, id, Finding { lines, place: UnitsPlace::LiveAt(source) });
+        }
+    }
+
+    /// Lets a new move skip the steps that an earlier attempt has taken.
+    pub(crate) fn resume_move(&mut self, now: Now, id: CheckoutId) {
+        let finding = self.moves.slow.take(now.steady, id);
+        let Some(new_move) = self.moves.get(id).filter(|new_move| !new_move.has_call_ended) else {
+            return;
+        };
+        let lines = to_allocation_lines(&new_move.receipt.lines);
+        let may_substitute = !self.outgoing_moves.departed.contains(id);
+        let has_autonomy =
+            new_move.receipt.lines.iter().any(|line| self.catalog.has_autonomy(line.pool));
+        // No new leader would free unlimited units.
+        let is_stuck = self.catalog.are_unlimited(&new_move.receipt.lines)
+            && !self.lease.has_leader(now.steady, self.catalog.timings());
+        match finding.filter(|finding| finding.lines == lines).map(|finding| finding.place) {
+            _ if is_stuck && may_substitute => {
+                self.start_substitution(id, None);
+                self.reclaim_unless_served(now, id);
+            }
+            Some(UnitsPlace::LiveAt(source)) if self.moves.may_have_live_lease(source) => {
+                self.moves.update(id, |new_move| new_move.is_resumed = true);
+                self.request_hand_over(now, id, source.node);
+            }
+            Some(UnitsPlace::Withheld { allocations, is_reported })
+                if may_substitute && has_autonomy =>
+            {
+                self.substitute_withheld_lines(id, &allocations);
+                if is_reported {
+                    self.reclaim_unless_served(now, id);
+                } else {
+                    self.serve_queue(now);
+                }
+                let place = UnitsPlace::Withheld { allocations, is_reported: true };
+                self.moves.slow.remember(now.steady, id, Finding { lines, place });
+            }
+            Some(UnitsPlace::LiveAt(_) | UnitsPlace::Withheld { .. }) | None => {}
+        }
+    }
+
+    /// Gives a move the free units that are here, before they follow the engine's retries to another
+    /// node. If there are none, its own units may be available by now.
+    fn reclaim_unless_served(&mut self, now: Now, id: CheckoutId) {
+        self.serve_queue(now);
+        self.moves.set_phase(id, MovePhase::ReclaimPending);
+    }
+
+    /// Builds up to `limit` actions for the unsent reclaims that may still help, and forgets the rest.
+    pub(crate) fn take_unsent_reclaims(
+        &mut self,
+        now: Moment,
+        limit: usize,
+    ) -> Vec<AllocationAction> {
+        let unsent = std::mem::take(&mut self.moves.slow.unsent);
+        let may_help = |timed_out: &&CheckoutMove| {
+            now < timed_out.expires_at.min(timed_out.response_deadline + RETRY_MEMORY_MS)
+                && self.checkouts.get(timed_out.receipt.checkout).is_none()
+        };
+        unsent.values().filter(may_help).take(limit).map(CheckoutMove::reclaim_action).collect()
+    }
+}

@@ -1,0 +1,133 @@
+//! Moves whose commits take longer than a renewal waits: see `calls/slow_moves.rs`.
+
+use leasehold_ledger::command::{AllocationAction, Command};
+use leasehold_ledger::id::NodeId;
+use leasehold_ledger::testing::fixture::*;
+use leasehold_ledger::{HomeSetting, Placement, UNLIMITED_AUTONOMY_MS};
+use leasehold_messages::{DenialKind, HandOverOutcome, PeerRequest};
+use leasehold_types::entitlement::LicenseSet;
+
+use super::claims::with_call_at_node_2;
+use super::harness::*;
+use super::isolation::home_fixture_with;
+use crate::calls::hand_over::to_allocation_lines;
+use crate::message::GrantorResponse;
+use crate::receipt::ReceiptLine;
+
+const SLOW_COMMIT_MS: u64 = 1_500;
+
+/// Renews while commits are slow, until the renewal is denied.
+fn renew_in_vain(fixture: &mut GrantorFixture, receipt: &[u8]) {
+    fixture.is_connected = false;
+    let renewal = fixture.renew(receipt, 10_000);
+    fixture.advance(SLOW_COMMIT_MS);
+    assert_eq!(fixture.expect_denial(renewal).reason, DenialKind::NotReady);
+}
+
+/// The nodes that were asked for a hand-over since the last call of this function.
+fn take_asked_nodes(fixture: &mut GrantorFixture) -> Vec<u64> {
+    let hand_overs = fixture
+        .unanswered
+        .extract_if(.., |request| matches!(request, PeerRequest::HandOver { .. }));
+    let source = |request| {
+        if let PeerRequest::HandOver { from, .. } = request { Some(from.0) } else { None }
+    };
+    hand_overs.filter_map(source).collect()
+}
+
+/// Regression: each renewal asked the ledger again, and none lived to hear the answer.
+#[test]
+fn the_next_renewal_asks_the_node_that_a_late_reclaim_has_named() {
+    let (mut fixture, receipt) = with_call_at_node_2();
+    let line = decode_receipt(&receipt).lines[0];
+    fixture.draw_at(3, FIRST_POOL, 1);
+    let checkout = decode_receipt(&receipt).checkout;
+    let lines = to_allocation_lines(&[line]);
+    let to_node_3 =
+        AllocationAction::HandOver { checkout, to: NodeId(3), lines, tag: Default::default() };
+    apply_next_operation(&mut fixture.replica.ledger, 2, &[to_node_3]);
+    renew_in_vain(&mut fixture, &receipt);
+    fixture.deliver_operation(&fixture.unanswered_operation());
+    assert_eq!(take_asked_nodes(&mut fixture), [0; 0], "no renewal waits");
+    fixture.renew(&receipt, 12_000);
+    assert_eq!(take_asked_nodes(&mut fixture), [3]);
+}
+
+#[test]
+fn without_an_answer_of_the_ledger_every_second_renewal_asks_the_receipts_node() {
+    let (mut fixture, receipt) = with_call_at_node_2();
+    fixture.advance(AFTER_HEARTBEAT_MS);
+    for asked in [vec![], vec![2], vec![], vec![2]] {
+        renew_in_vain(&mut fixture, &receipt);
+        assert_eq!(take_asked_nodes(&mut fixture), asked);
+    }
+}
+
+#[test]
+fn another_receipt_of_the_call_begins_its_own_move() {
+    let (mut fixture, receipt) = with_call_at_node_2();
+    renew_in_vain(&mut fixture, &receipt);
+    fixture.deliver_operation(&fixture.unanswered_operation());
+    let allocation = fixture.draw_at(3, FIRST_POOL, 1);
+    let substitute = [ReceiptLine { pool: FIRST_POOL, allocation, units: 1.into() }];
+    let epoch = newest_epoch(&fixture.replica.ledger, 3);
+    let newer = receipt_after_move(&decode_receipt(&receipt), NodeId(3), epoch, &substitute);
+    fixture.renew(&newer, 10_000);
+    assert_eq!(take_asked_nodes(&mut fixture), [0; 0]);
+}
+
+#[test]
+fn a_call_whose_units_are_withheld_draws_a_substitute_with_its_next_renewal() {
+    let western = LicenseSet {
+        autonomy_s: Some(60),
+        ..with_home("west", production_set("a-western", &[("cpa", 1)]))
+    };
+    let mut fixture = GrantorFixture::with_lease(vec![western, production_set("b", &[("cpa", 1)])]);
+    let allocation = fixture.draw_at(2, FIRST_POOL, 1);
+    let lines = [ReceiptLine { pool: FIRST_POOL, allocation, units: 1.into() }];
+    let receipt = make_receipt(2, newest_epoch(&fixture.replica.ledger, 2), 1, &lines);
+    freeze_after_silence(&mut fixture.replica.ledger, 2, AFTER_LEASE_MS);
+    for _ in 0..2 {
+        renew_in_vain(&mut fixture, &receipt);
+        fixture.deliver_operation(&fixture.unanswered_operation());
+    }
+    let renewal = fixture.renew(&receipt, 14_000);
+    assert!(matches!(fixture.answer(renewal), Some(GrantorResponse::Renewed { .. })));
+}
+
+/// Otherwise the other node would take this one for dead, and ask it for four calls a second.
+#[test]
+fn a_node_answers_a_hand_over_before_its_slow_commit() {
+    let (mut fixture, _) = with_call_at_node_2();
+    let receipt = fixture.expect_granted(1, &[("cpa", 1)]);
+    fixture.is_connected = false;
+    let hand_over = fixture.hand_over(&receipt, 2);
+    fixture.advance(600);
+    assert_eq!(fixture.answer(hand_over), Some(&GrantorResponse::HandOver(HandOverOutcome::Soon)));
+    fixture.deliver_operation(&fixture.unanswered_operation());
+    assert_eq!(fixture.grantor.status().counters.handed_over, 1);
+}
+
+/// Regression: the record named the call as gone, so no node renewed it.
+#[test]
+fn a_call_keeps_its_unlimited_unit_if_its_node_crashes_before_the_commit_of_its_hand_over() {
+    let mut fixture = home_fixture_with(vec![production_set("eastern", &[("cpa", 2)])]);
+    fixture.replica.ledger = at_claims_level(fixture.replica.ledger.clone());
+    let placement = Placement {
+        home: Some(HomeSetting::At("east".parse().unwrap())),
+        autonomy_ms: Some(UNLIMITED_AUTONOMY_MS),
+        ..Placement::default()
+    };
+    let place = Command::Place { set: "eastern".parse().unwrap(), after: 0, placement };
+    apply_ok(&mut fixture.replica.ledger, &place);
+    fixture.deliver_catalog();
+    fixture.advance(3 * AFTER_HEARTBEAT_MS);
+    let receipt = fixture.expect_granted(1, &[("cpa", 1)]);
+    fixture.is_connected = false;
+    fixture.hand_over(&receipt, 2);
+
+    fixture.restart();
+    fixture.advance(3 * AFTER_HEARTBEAT_MS);
+    let renewal = fixture.renew(&receipt, 10_000);
+    assert!(matches!(fixture.answer(renewal), Some(GrantorResponse::Renewed { .. })));
+}
