@@ -3,6 +3,10 @@
 # Each stage ends after MINUTES, or after SEEDS if that is sooner. With only SEEDS given, all of them run.
 SEEDS ?= 100000
 TIME_LIMIT := $(if $(filter file,$(origin SEEDS))$(filter-out file,$(origin MINUTES)),--minutes $(MINUTES))
+# The first seed of the cluster's simulations. By default it is new in each run, and dense.
+FIRST ?= $(shell echo $$((10000000 + SRANDOM % 900000000)))
+FIRST := $(FIRST)
+FRESH_SEEDS = $(FIRST)..$$(($(FIRST) + $(SEEDS)))
 # How many cases each test of `fuzz` runs.
 CASES ?= 100000
 
@@ -10,16 +14,16 @@ RESULTS := docs/internals/results
 RUN_OPTIMIZED := cargo run --locked --profile sim
 SIMULATOR := $(RUN_OPTIMIZED) --package leasehold-sim --
 
-cluster: tools ## Nodes and engines under faults, with tenants, unlimited autonomy, and neither (MINUTES=30 or SEEDS=N)
-	$(STAGE) "tenants" $(SIMULATOR) --tenants 0..$(SEEDS) $(TIME_LIMIT)
-	$(STAGE) "two sites" $(SIMULATOR) --two-sites 0..$(SEEDS) $(TIME_LIMIT)
-	$(STAGE) "simulator" $(SIMULATOR) --seeds 0..$(SEEDS) $(TIME_LIMIT) $(ARGS)
+cluster: tools ## Nodes and engines under faults, with tenants, unlimited autonomy, and neither (MINUTES=30 or SEEDS=N; FIRST=SEED)
+	$(STAGE) "tenants" $(SIMULATOR) --tenants $(FRESH_SEEDS) $(TIME_LIMIT)
+	$(STAGE) "two sites" $(SIMULATOR) --two-sites $(FRESH_SEEDS) $(TIME_LIMIT)
+	$(STAGE) "simulator" $(SIMULATOR) --seeds $(FRESH_SEEDS) $(TIME_LIMIT) $(ARGS)
 
 policies: tools ## Only the seeds with tenants; note the results (MINUTES=30 or SEEDS=N)
-	$(STAGE) "tenants" $(SIMULATOR) --tenants 0..$(SEEDS) $(TIME_LIMIT) --results $(RESULTS)/tenants.json
+	$(STAGE) "tenants" $(SIMULATOR) --tenants $(FRESH_SEEDS) $(TIME_LIMIT) --results $(RESULTS)/tenants.json
 
-mutations: tools ## The same with one rule removed at a time; note the results
-	$(STAGE) "removed rules" $(SIMULATOR) --mutations --results $(RESULTS)/mutations.json
+mutations: tools ## The same with one rule removed at a time, in 100 seeds each; note the results
+	$(STAGE) "removed rules" $(SIMULATOR) --mutations $(FIRST) --results $(RESULTS)/mutations.json
 
 metering: tools ## The counted usage; note the results (MINUTES=30 or SEEDS=N)
 	$(STAGE) "what is used" $(SIMULATOR) --metering 0..$(SEEDS) $(TIME_LIMIT) --results $(RESULTS)/metering.json
@@ -41,9 +45,11 @@ members: release-tools ## Consensus and membership; note the results (MINUTES=30
 model: tools ## Every state of the small model; note the results (ARGS=--large: wider bounds)
 	$(STAGE) "exhaustive model" $(RUN_OPTIMIZED) --package leasehold-model -- $(ARGS) --results $(RESULTS)/model.json
 
-traces: tools ## Print a digest of all that the machines do in 1,000 seeds: a pure move does not change it
+traces: tools ## Print a digest of all that the machines do in 100 seeds of each mode: a pure move does not change it
 	$(STAGE) "simulator" cargo build --locked --workspace --bin leasehold-sim
-	$(STAGE) "traces" target/debug/leasehold-sim --digest 0..1000
+	$(STAGE) "traces" target/debug/leasehold-sim --digest 10000000..10000100
+	$(STAGE) "traces with tenants" target/debug/leasehold-sim --digest 1010000000..1010000100
+	$(STAGE) "traces of two sites" target/debug/leasehold-sim --digest 2010000000..2010000100
 
 cuts: tools ## 10,000 power cuts: each keeps another part of what was not synced
 	$(STAGE) "power cuts" env LEASEHOLD_POWER_CUTS=10000 scripts/tools/nextest --profile slow \

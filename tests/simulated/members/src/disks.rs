@@ -34,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) async fn run_history(world: &mut MembersWorld, seed: u64) -> anyhow::Result<()> {
     world.timings = Timings::default();
     let leader = world.form_healthy_cluster(3).await?;
-    world.engines.keep_calls_at_their_nodes();
+    world.engines.double_calls();
     world.network.set_timeout("/Append", OBSERVATION_TIME);
     world.network.set_timeout("/Vote", OBSERVATION_TIME);
     if let Some(InjectedBug::Disk(bug)) = world.bug {

@@ -7,6 +7,7 @@
 //! wrongly is asked.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -59,8 +60,7 @@ struct FleetState {
     granted: u64,
     /// The number of calls whose checkout has expired, because no grantor renewed it.
     lost_calls: u64,
-    /// Whether a call changes its grantor only if that one's process has ended.
-    are_calls_sticky: bool,
+    units_per_checkout: u64,
     /// Describes the first time that engines held more units than are entitled.
     over_issue: Option<String>,
     /// The newest process that has denied a receipt as not authentic; 0 if none has.
@@ -106,7 +106,7 @@ impl EngineFleet {
             in_use: BTreeMap::new(),
             granted: 0,
             lost_calls: 0,
-            are_calls_sticky: false,
+            units_per_checkout: UNITS_PER_CHECKOUT,
             over_issue: None,
             last_rejecting_process: 0,
             overstay,
@@ -115,7 +115,11 @@ impl EngineFleet {
     }
 
     pub(crate) fn start(&self) {
-        for number in 0..ENGINES {
+        self.start_engines(0..ENGINES);
+    }
+
+    fn start_engines(&self, numbers: Range<u64>) {
+        for number in numbers {
             let engine = FleetEngine { number, fleet: self.clone(), grantor: None };
             tokio::spawn(engine.run_forever());
         }
@@ -135,9 +139,10 @@ impl EngineFleet {
         self.lock().lost_calls
     }
 
-    /// From now on, a call changes its grantor only if that one's process has ended.
-    pub(crate) fn keep_calls_at_their_nodes(&self) {
-        self.lock().are_calls_sticky = true;
+    /// Doubles the calls: from now on, twice as many engines ask for one unit each.
+    pub(crate) fn double_calls(&self) {
+        self.lock().units_per_checkout = 1;
+        self.start_engines(ENGINES..2 * ENGINES);
     }
 
     pub(crate) fn last_process_that_rejected_a_receipt(&self) -> u64 {
@@ -199,10 +204,11 @@ impl FleetEngine {
             sleep(RETRY_DELAY).await;
             self.grantor = self.fleet.random_grantor();
             let request_id = u128::from(self.fleet.lock().rng.next_u64());
+            let units = self.fleet.lock().units_per_checkout;
             let item = CheckoutItem {
                 request: RequestId(request_id.to_be_bytes()),
                 client: ClientId(self.number),
-                lines: vec![FeatureUnits { feature: parse(FEATURE), units: UNITS_PER_CHECKOUT }],
+                lines: vec![FeatureUnits { feature: parse(FEATURE), units }],
                 wait_ms: 0,
                 engine_build: None,
                 tenant: None,
@@ -215,20 +221,20 @@ impl FleetEngine {
             let granted = granted.await;
             if let Some(checkout) = granted {
                 self.fleet.lock().granted += 1;
-                self.run_call(checkout).await;
+                self.run_call(checkout, units).await;
             }
         }
     }
 
     /// Renews the checkout for a while, then checks in. If no grantor renews it in time, it
     /// expires.
-    async fn run_call(&mut self, mut checkout: EngineCheckout) {
+    async fn run_call(&mut self, mut checkout: EngineCheckout, units: u64) {
+        self.fleet.record_in_use(self.number, units, checkout.sent_at + checkout.valid_for);
         for _ in 0..self.fleet.random_below(MAX_RENEWALS) {
             let until = checkout.sent_at + checkout.valid_for;
-            self.fleet.record_in_use(self.number, UNITS_PER_CHECKOUT, until);
             sleep(checkout.valid_for / 3).await;
             if self.fleet.random_below(100) < MOVE_PERCENT {
-                self.move_call();
+                self.grantor = self.fleet.random_grantor();
             }
             // Retry at random grantors until one renews, or the checkout expires.
             checkout = loop {
@@ -240,9 +246,10 @@ impl FleetEngine {
                 if let Some(renewed) = self.renew(&checkout).await {
                     break renewed;
                 }
-                self.move_call();
+                self.grantor = self.fleet.random_grantor();
                 sleep(RETRY_DELAY).await;
             };
+            self.fleet.record_in_use(self.number, units, checkout.sent_at + checkout.valid_for);
         }
         self.fleet.record_release(self.number);
         let checkin = Checkin {
@@ -256,15 +263,6 @@ impl FleetEngine {
             grantor.checkin(client, vec![Ok(checkin)]).await.ok()
         })
         .await;
-    }
-
-    fn move_call(&mut self) {
-        let is_running = |grantor: &GrantorEndpoint| self.fleet.network.is_running(grantor.process);
-        let stays =
-            self.grantor.as_ref().is_some_and(is_running) && self.fleet.lock().are_calls_sticky;
-        if !stays {
-            self.grantor = self.fleet.random_grantor();
-        }
     }
 
     async fn renew(&self, checkout: &EngineCheckout) -> Option<EngineCheckout> {

@@ -33,10 +33,11 @@ pub(crate) struct MemoryNetwork {
     trace: HistoryTrace,
     /// When the wall clocks of all machines showed 0. Nodes order recoveries, and space replacements,
     /// by these clocks.
-    pub(crate) wall_origin: Instant,
+    wall_origin: Instant,
 }
 
 struct NetworkState {
+    keeps_time_of_day: bool,
     rng: SeededRng,
     /// For each address, the process that listens there, and its service.
     listening: BTreeMap<String, (u64, PeerGrpcChannel)>,
@@ -107,8 +108,19 @@ impl MemoryNetwork {
             timeouts: BTreeMap::new(),
             connect_times: BTreeMap::new(),
             last_appends: None,
+            keeps_time_of_day: true,
         };
         Self { state: Arc::new(Mutex::new(state)), trace, wall_origin: Instant::now() }
+    }
+
+    /// From now on, the wall clock of each new process shows 0 at its start, as without a battery.
+    pub(crate) fn lose_time_of_day(&self) {
+        self.lock().keeps_time_of_day = false;
+    }
+
+    /// When the wall clock of a process that starts now showed 0.
+    pub(crate) fn wall_origin(&self) -> Instant {
+        if self.lock().keeps_time_of_day { self.wall_origin } else { Instant::now() }
     }
 
     /// The function with which `process` connects to an address.

@@ -398,7 +398,7 @@ impl MemberProcess {
         let (mut metadata_writer, stores) = directory.open_for_recovery(node, number, network);
         let dialer = Dialer::InProcess(network.dial(number));
         let section = directory.cluster_section.as_ref();
-        let clock = paused_clock(network.wall_origin);
+        let clock = paused_clock(network.wall_origin());
         let config = consensus_config(node, build);
         let participation = prepare_start(&mut metadata_writer, &stores, &config, &clock).await?;
         let kept_state = directory.metadata().unsealed_state.filter(|_| directory.keeps_generation);

@@ -137,6 +137,7 @@ pub fn results(
             caught: !refuted.violations.is_empty(),
             seeds: refuted.unique_states,
             by: shortest_violation(refuted),
+            ..Default::default()
         })
         .collect();
     results.not_covered = NOT_COVERED.iter().map(|text| (*text).to_owned()).collect();

@@ -38,6 +38,7 @@ impl SimWorld {
     /// or frozen. That is the entitled units minus the reserve, so it exceeds the entitled units
     /// only after a reduction.
     pub(crate) fn check_units(&mut self) {
+        self.check_use_is_entitled();
         let totals = self.raft.ledger.all_pool_totals();
         for (pool, in_use) in self.units_in_use() {
             let total = totals.get(&pool).copied().unwrap_or_default();
@@ -86,7 +87,7 @@ impl SimWorld {
             if licensed.valid_until_true <= self.now {
                 continue;
             }
-            let Some(receipt) = &licensed.content else { continue };
+            let receipt = &licensed.content;
             let is_here = receipt.node == node && Some(receipt.epoch) == status.epoch;
             let moved_at = self.moved_at.get(&receipt.checkout);
             if is_here && moved_at.is_none_or(|at| at + old_receipt_lifetime < self.now) {

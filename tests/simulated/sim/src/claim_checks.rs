@@ -64,8 +64,7 @@ impl SimWorld {
     pub(crate) fn valid_receipts(&self) -> Vec<&Receipt> {
         let receipts = self.engines.iter().filter_map(|engine| {
             let EngineStage::Licensed(licensed) = &engine.stage else { return None };
-            let receipt = licensed.content.as_ref()?;
-            (licensed.valid_until_true > self.now).then_some(receipt)
+            (licensed.valid_until_true > self.now).then_some(&licensed.content)
         });
         receipts.collect()
     }

@@ -4,14 +4,15 @@
 //!
 //! The name of an injected fault begins with `fault`.
 
+use crate::judge::Excuse;
 use crate::runner::SeedsSummary;
 
 /// The kinds that must occur in a run with at least this many seeds. If one does not, the run has
 /// not tested it.
-const REQUIRED_KINDS: [(u64, &[&str]); 3] = [(300, &FREQUENT), (2_000, &RARE), (100_000, &RAREST)];
+const REQUIRED_KINDS: [(u64, &[&str]); 3] = [(300, FREQUENT), (2_000, RARE), (100_000, RAREST)];
 
 /// Kinds that occur within some hundred seeds.
-const FREQUENT: [&str; 155] = [
+const FREQUENT: &[&str] = &[
     "all free units drawn in one place",
     "lease end confirmed for frozen allocations",
     "allocations unfrozen",
@@ -128,22 +129,7 @@ const FREQUENT: [&str; 155] = [
     "reclaim of a checkout whose units are partly withheld",
     "reclaim of a checkout whose units are all withheld",
     "reclaim from a node with a live lease",
-    "renewal failed: a message between nodes was lost",
-    "renewal failed: a node applied the log late",
-    "renewal failed: its message was late",
-    "renewal failed: its message was lost",
-    "renewal failed: its node lived, could not be reached, and no unit was free",
-    "renewal failed: no leader had a quorum",
-    "renewal failed: the engine was cut off from the node",
-    "renewal failed: an unreachable node might grant its units, and no unit was free",
-    "renewal failed: commits were stalled",
-    "renewal failed: the node did not know the leader",
-    "renewal failed: the node was cut off from the leader",
-    "renewal failed: the node was down",
-    "renewal failed: the node was fenced, or not admitted yet",
-    "renewal failed: the node was paused",
-    "renewal failed: the node was removed or replaced",
-    "renewal failed: two processes ran under one node id",
+    "renewal failed",
     "renewed",
     "snapshot installed",
     "allocator started",
@@ -170,73 +156,34 @@ const FREQUENT: [&str; 155] = [
 ];
 
 /// Kinds that need as many seeds as `make sim` runs.
-const RARE: [&str; 9] = [
+const RARE: &[&str] = &[
     "fault node fenced that is off",
     "late renewal of a checkout that has moved on",
     "nothing free to ask for",
     "reclaim refused: the checkout has ended",
-    "renewal failed: its wall clock was set",
-    "renewal failed: the engine showed a forged receipt",
-    "renewal failed: the lease of its node had just ended",
-    "renewal failed: the network was too slow for a checkout move",
     "request overtaken by one at another node",
 ];
 
 /// Kinds that need `make sim SEEDS=100000`.
-const RAREST: [&str; 6] = [
-    "renewal failed: the node was busy, and the call had time to get its own units",
+const RAREST: &[&str] = &[
     "denied request_reused",
     "hand-over refused",
     "reclaim refused: no such allotment: its units were released",
     "reclaim refused: the allotment holds fewer units",
-    "renewal failed: the checkout was moving between nodes",
 ];
 
-/// Kinds that need not occur. The same holds for "renewal failed: X" and "call lost: X", for each X
-/// of [`FAILURE_EXPLANATIONS`].
-const OPTIONAL_KINDS: [&str; 8] = [
+/// Kinds that need not occur. The same holds for the excuses of lost calls.
+const OPTIONAL_KINDS: &[&str] = &[
     "a free unit went to a running call",
+    "call returned as its old checkout expired",
+    "callers served by a quorum while faults stayed",
+    "callers served by a site without a quorum while faults stayed",
+    "fault left in place",
+    "fault site lost for good",
     "a backup set went on standby while a request waited for it",
-    "call lost",
-    "call lost: no node answered the SDK's pings",
-    "call lost: the engine renewed late",
     "late grant of a request that is being retried",
     "reclaim refused: the node sent no heartbeat for longer than a lease: try again after its next heartbeat",
     "units returned that were frozen meanwhile",
-];
-
-/// The faults that `renewal_failures` and `health` accept as the reason of a failed renewal.
-const FAILURE_EXPLANATIONS: [&str; 30] = [
-    "the node was busy, and the call had time to get its own units",
-    "only reserved units were free, and the call had time to get its own",
-    "a message between nodes was lost",
-    "a node applied the log late",
-    "its message was late",
-    "its message was lost",
-    "its node lived, could not be reached, and no unit was free",
-    "its isolated node may grant for as long as its autonomy, and no unit was free",
-    "its units had moved with an older receipt, and no unit was free",
-    "a delayed renewal had brought its former units to that node",
-    "its wall clock was set",
-    "messages from before the healing were still in flight",
-    "no leader had a quorum",
-    "the checkout was moving between nodes",
-    "the engine showed a forged receipt",
-    "the engine was cut off from the node",
-    "the lease of its node had just ended",
-    "an unreachable node might grant its units, and no unit was free",
-    "its old receipts led from that node to another",
-    "commits were stalled",
-    "the network was too slow for a checkout move",
-    "the node did not know the leader",
-    "the node was cut off from the leader",
-    "the node was down",
-    "the node was fenced, or not admitted yet",
-    "the node was paused",
-    "the node was removed or replaced",
-    "its predecessor, not known to have ended, still had the lease",
-    "two processes ran under one node id",
-    "units became free while it was asked",
 ];
 
 /// Like [`REQUIRED_KINDS`], for runs with tenants. The last group need not occur.
@@ -303,12 +250,9 @@ fn kind_groups(summary: &SeedsSummary) -> Vec<(u64, &'static [&'static str])> {
 /// All kinds that may occur in a run.
 pub(crate) fn known_kinds(summary: &SeedsSummary) -> impl Iterator<Item = String> {
     let listed =
-        kind_groups(summary).into_iter().flat_map(|(_, kinds)| kinds).chain(&OPTIONAL_KINDS);
+        kind_groups(summary).into_iter().flat_map(|(_, kinds)| kinds).chain(OPTIONAL_KINDS);
     let listed = listed.map(|kind| (*kind).to_owned());
-    let with_explanations = |outcome: &'static str| {
-        FAILURE_EXPLANATIONS.map(|explanation| format!("{outcome}: {explanation}"))
-    };
-    listed.chain(with_explanations("renewal failed")).chain(with_explanations("call lost"))
+    listed.chain(Excuse::ALL.map(Excuse::kind))
 }
 
 /// Kinds that should have occurred in a run with this many seeds, and did not.

@@ -18,11 +18,11 @@ use leasehold_types::limits::WAIT_MS_MAX;
 
 use crate::clock::{LocalClock, MS, SECOND, TrueTime};
 use crate::event::{EngineIndex, MachineIndex, RpcId, SimEngineRequest, SimEvent};
+use crate::judge::{FailedRenewal, LapseCause};
 use crate::last_renewal::EndedCall;
 use crate::mutation::Mutation;
 use crate::network::DeliveryOutcome;
 use crate::plan::{FaultProfile, REQUEST_TIMEOUT};
-use crate::renewal_failures::FailedRenewal;
 use crate::trace::debug_line;
 use crate::world::SimWorld;
 
@@ -73,16 +73,24 @@ pub(crate) struct CheckoutAttempt {
 }
 
 /// A running call, and the checkout that licenses it.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(crate) struct LicensedCall {
+    /// What the engine has asked for, and therefore uses.
+    pub(crate) requested: Vec<FeatureUnits>,
     pub(crate) receipt: Vec<u8>,
     /// Earlier receipts of the same checkout.
     pub(crate) earlier_receipts: Vec<Vec<u8>>,
     /// Whether a renewal has brought `receipt` while the license was valid.
     pub(crate) is_unbroken: bool,
-    /// What the receipt says, if it is valid. A real engine can't read it.
-    pub(crate) content: Option<Receipt>,
+    /// What the receipt says. A real engine can't read it.
+    pub(crate) content: Receipt,
+    /// The node that the engine asks next.
     pub(crate) node: NodeSlot,
+    /// The machine that has last granted or renewed the call, and when that answer arrived.
+    pub(crate) machine: MachineIndex,
+    pub(crate) renewed_at: TrueTime,
+    /// A node that the call has left, and when the engine renews there again.
+    pub(crate) planned_return: Option<(NodeSlot, Moment)>,
     /// When the engine sent the newest request that was granted or renewed.
     pub(crate) sent: Moment,
     pub(crate) valid_until: Moment,
@@ -102,8 +110,7 @@ pub(crate) struct LicensedCall {
 impl LicensedCall {
     /// The whole pool and the units of each line of the receipt.
     pub(crate) fn units(&self) -> impl Iterator<Item = (PoolId, u64)> {
-        let lines = self.content.iter().flat_map(|receipt| receipt.lines.iter());
-        lines.map(|line| (line.pool.whole(), line.units.get()))
+        self.content.lines.iter().map(|line| (line.pool.whole(), line.units.get()))
     }
 }
 
@@ -187,7 +194,7 @@ impl SimWorld {
             }
             EngineStage::Requesting(_) => {}
             EngineStage::Licensed(licensed) if licensed.valid_until <= moment => {
-                self.lapse(engine, "in time")
+                self.lapse(engine, LapseCause::Expired)
             }
             EngineStage::Licensed(licensed) if licensed.ends_at <= self.now => {
                 self.end_call(engine)
@@ -233,7 +240,8 @@ impl SimWorld {
 
     pub(crate) fn become_idle(&mut self, engine: EngineIndex) {
         let lease = self.plan.timings.lease_ms * MS;
-        let until = self.now + self.rng.between(10 * MS, lease);
+        let longest = if self.plan.is_dense { lease / 4 } else { lease };
+        let until = self.now + self.rng.between(10 * MS, longest);
         self.engines[engine].stage = EngineStage::Idle { until };
     }
 
@@ -281,7 +289,8 @@ impl SimWorld {
             tenant,
             engine: EngineSlot::default(),
         };
-        self.start_checkout(engine, item, 0);
+        let node = self.roam(engine, 0);
+        self.start_checkout(engine, item, node);
     }
 
     pub(crate) fn start_checkout(
@@ -474,11 +483,10 @@ impl SimWorld {
     }
 
     /// Handles a checkout that ends while its call is still running. That counts as a lost call.
-    pub(crate) fn lapse(&mut self, engine: EngineIndex, cause: &str) {
+    pub(crate) fn lapse(&mut self, engine: EngineIndex, cause: LapseCause) {
         let EngineStage::Licensed(licensed) = &self.engines[engine].stage else { return };
         let licensed = licensed.clone();
-        self.trace(|| format!("engine {engine} lost its call: {cause}"));
-        self.record_lost_call(engine, &licensed, cause);
+        self.judge_lost_call(engine, cause);
         let until = self.now + self.rng.below(SECOND);
         self.engines[engine].stage = EngineStage::Idle { until };
         self.check_in(engine, licensed.receipt.clone(), licensed.node);

@@ -3,14 +3,16 @@
 //! be late, duplicated or out of order, so each handler first finds out whether the engine still
 //! needs this one. `engine` has the engine's state, and sends the requests.
 
+use leasehold_grantor::receipt::Receipt;
 use leasehold_ledger::id::RequestId;
 use leasehold_ledger::policy::PolicyRule;
 use leasehold_ledger::time::{ENGINE_DRIFT_PPM, Moment, shorten_for_drift};
-use leasehold_messages::{Denial, DenialKind};
+use leasehold_messages::{Denial, DenialKind, FeatureUnits};
 
 use crate::clock::{MS, TrueTime};
 use crate::engine::{EngineRpc, EngineStage, LicensedCall, NodeSlot, RpcKind};
 use crate::event::{EngineIndex, MachineIndex, RpcId, SimEngineResponse};
+use crate::judge::LapseCause;
 use crate::mutation::Mutation;
 use crate::network::DeliveryOutcome;
 use crate::plan::FaultProfile;
@@ -86,13 +88,16 @@ impl SimWorld {
                 }),
             ) => self.on_evicted(engine, rpc_id),
             (RpcKind::Renew { .. }, SimEngineResponse::Denied(denial)) => {
-                self.check_current_renewal_failure(engine, rpc_id, &rpc, denial.reason.as_str());
+                self.note_current_renewal_failure(engine, rpc_id, &rpc, denial.reason.as_str());
                 self.on_renewal_denied(engine, rpc_id, rpc.node, &denial);
             }
             (RpcKind::Checkin { .. }, SimEngineResponse::Denied(denial))
                 if denial.retry_after_ms > 0 =>
             {
                 self.on_request_failed(engine, rpc_id, &rpc, "not now");
+            }
+            (RpcKind::Checkin { receipt, .. }, SimEngineResponse::Accepted) => {
+                self.note_checkin(rpc.machine, receipt);
             }
             (
                 RpcKind::Checkout { .. } | RpcKind::Renew { .. } | RpcKind::Checkin { .. },
@@ -103,6 +108,10 @@ impl SimWorld {
             ) => {}
         }
         self.set_engine_wake(engine);
+    }
+
+    pub(crate) fn read_receipt(&self, receipt: &[u8]) -> Receipt {
+        self.receipt_keys.open(receipt).expect("the simulator has all keys of the cluster")
     }
 
     /// Ends an evicted call. It does not count as lost.
@@ -124,8 +133,8 @@ impl SimWorld {
         }
     }
 
-    /// If this was the renewal that the engine needed, checks that a fault explains its failure.
-    pub(crate) fn check_current_renewal_failure(
+    /// If this was the renewal that the engine needed, notes its failure for the judge.
+    pub(crate) fn note_current_renewal_failure(
         &mut self,
         engine: EngineIndex,
         rpc_id: RpcId,
@@ -137,7 +146,7 @@ impl SimWorld {
             && licensed.rpc_id == Some(rpc_id)
             && moment < licensed.valid_until
         {
-            self.check_failed_renewal(engine, rpc, failure);
+            self.note_failed_renewal(engine, rpc, failure);
         }
     }
 
@@ -151,7 +160,7 @@ impl SimWorld {
         failure: &str,
     ) {
         let moment = self.engine_moment(engine);
-        self.check_current_renewal_failure(engine, rpc_id, rpc, failure);
+        self.note_current_renewal_failure(engine, rpc_id, rpc, failure);
         if failure == NO_ANSWER || failure == CONNECTION_REFUSED {
             self.engines[engine].avoid(rpc.node, moment);
         }
@@ -221,7 +230,8 @@ impl SimWorld {
                     && (attempt.rpc_id == Some(rpc_id) || rpc.has_timed_out)
                     && moment < valid_until =>
             {
-                self.become_licensed(engine, rpc, receipt, valid_until);
+                let requested = attempt.item.lines.clone();
+                self.become_licensed(engine, rpc, requested, receipt, valid_until);
             }
             // This answer is too late. Another attempt is in progress, and will get the same
             // answer.
@@ -259,23 +269,29 @@ impl SimWorld {
         &mut self,
         engine: EngineIndex,
         rpc: &EngineRpc,
+        requested: Vec<FeatureUnits>,
         receipt: Vec<u8>,
         valid_until: Moment,
     ) {
         let lease = self.plan.timings.lease_ms * MS;
-        let content = self.receipt_keys.open(&receipt).ok();
+        let content = self.read_receipt(&receipt);
         let max_leases = if self.plan.profile == FaultProfile::LongPartitions { 16 } else { 8 };
-        let duration = self.rng.between(lease / 4, max_leases * lease);
+        let is_short = self.plan.is_dense && self.rng.chance_per_mille(600);
+        let duration = self.rng.between(lease / 4, if is_short { 1 } else { max_leases } * lease);
         let ends_at = if self.is_healed { FOREVER } else { self.now + duration };
-        let lines = content.as_ref().map(|receipt| &receipt.lines);
-        self.trace(|| format!("engine {engine} holds {lines:?} until {ends_at}"));
+        let (id, lines) = (content.checkout, &content.lines);
+        self.trace(|| format!("engine {engine} holds {id:?} with {lines:?} until {ends_at}"));
         let (renew_at, is_late) = self.next_renewal_at(engine, rpc.sent, valid_until);
         self.engines[engine].stage = EngineStage::Licensed(LicensedCall {
+            requested,
             receipt,
             earlier_receipts: Vec::new(),
             is_unbroken: false,
             content,
             node: rpc.node,
+            machine: rpc.machine,
+            renewed_at: self.now,
+            planned_return: None,
             sent: rpc.sent,
             valid_until,
             valid_until_true: self.engines[engine].clock.true_time_of(valid_until, self.now),
@@ -286,6 +302,7 @@ impl SimWorld {
             failed_renewals: Vec::new(),
         });
         self.event_counts.count("call begun");
+        self.choose_next_node(engine);
         self.check_units();
     }
 
@@ -312,6 +329,8 @@ impl SimWorld {
             }
             EngineStage::Idle { .. } | EngineStage::Requesting(_) => (moment, false),
         };
+        let new_content = new_receipt.as_ref().map(|receipt| self.read_receipt(receipt));
+        self.plan_return(engine, rpc);
         let state = &mut self.engines[engine];
         match &mut state.stage {
             EngineStage::Licensed(licensed)
@@ -320,8 +339,8 @@ impl SimWorld {
                 if licensed.rpc_id == Some(rpc_id) || rpc.has_timed_out {
                     licensed.rpc_id = None;
                 }
-                if let Some(new_receipt) = new_receipt {
-                    licensed.content = self.receipt_keys.open(&new_receipt).ok();
+                if let Some((new_receipt, content)) = new_receipt.zip(new_content) {
+                    licensed.content = content;
                     licensed
                         .earlier_receipts
                         .push(std::mem::replace(&mut licensed.receipt, new_receipt));
@@ -329,6 +348,8 @@ impl SimWorld {
                     self.event_counts.count("checkout moved with its engine");
                 }
                 licensed.node = node;
+                licensed.machine = rpc.machine;
+                licensed.renewed_at = self.now;
                 // Responses may arrive out of order, so these times only move forward.
                 licensed.sent = licensed.sent.max(rpc.sent);
                 licensed.valid_until = licensed.valid_until.max(new_deadline);
@@ -338,6 +359,7 @@ impl SimWorld {
                 licensed.is_late = is_late;
                 licensed.failed_renewals.clear();
                 self.event_counts.count("renewed");
+                self.choose_next_node(engine);
                 self.record_renewed_call(engine);
                 self.check_units();
             }
@@ -428,7 +450,7 @@ impl SimWorld {
         }
         licensed.rpc_id = None;
         if denial.reason == DenialKind::ReceiptExpired {
-            self.lapse(engine, "told that it has ended");
+            self.lapse(engine, LapseCause::ToldItHasEnded);
             return;
         }
         licensed.node = next_node;
@@ -465,15 +487,19 @@ impl SimWorld {
     }
 
     /// Prepares an engine for the final check: it makes no new checkouts. Half of the engines keep
-    /// their call running, and the others end it within a second.
+    /// their call running, and the others end it within a second, or a lifetime if faults stay.
     pub(crate) fn wind_down_engine(&mut self, engine: EngineIndex) {
         self.engines[engine].is_done = true;
-        if self.is_sdk_line(engine) {
+        let has_outsiders = !self.outsiders.is_empty();
+        let is_licensed = matches!(self.engines[engine].stage, EngineStage::Licensed(_));
+        if self.is_sdk_line(engine) && !(has_outsiders && is_licensed) {
             // The SDK would move running calls back to its own site while the final check counts.
             return self.end_sdk_call(engine);
         }
         let keeps_running = self.rng.chance_per_mille(500);
-        let ends_at = if keeps_running { FOREVER } else { self.now + self.rng.below(1_000 * MS) };
+        let longest =
+            if has_outsiders { self.plan.timings.checkout_ttl_ms * MS } else { 1_000 * MS };
+        let ends_at = if keeps_running { FOREVER } else { self.now + self.rng.below(longest) };
         match &mut self.engines[engine].stage {
             EngineStage::Licensed(licensed) => licensed.ends_at = ends_at,
             EngineStage::Idle { .. } | EngineStage::Requesting(_) => {}

@@ -129,9 +129,20 @@ pub(crate) enum FinalCheckStep {
     /// that engines use.
     CheckAccounting,
     /// An engine asks for all free units at once.
-    RequestAllFree { pass: usize },
+    RequestAllFree {
+        pass: usize,
+    },
     /// Checks that this engine got the units.
-    CheckAllGranted { pass: usize },
+    CheckAllGranted {
+        pass: usize,
+    },
+    /// Instead of these two if faults stay: an engine asks a healed node for all that it must have.
+    RequestAtCore {
+        attempt: usize,
+    },
+    CheckServedAtCore {
+        attempt: usize,
+    },
 }
 
 /// An engine's request on the network.

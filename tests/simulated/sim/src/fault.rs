@@ -164,6 +164,7 @@ pub(crate) enum MembershipFault {
 /// Draws all faults of a run, each with its time. They are not sorted.
 pub(crate) fn schedule(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(TrueTime, SimFault)> {
     let mut faults = match plan.profile {
+        FaultProfile::SingleFault if plan.loses_site => return Vec::new(),
         FaultProfile::SingleFault => sequential_faults(plan, rng),
         FaultProfile::Overlapping => overlapping_faults(plan, rng),
         FaultProfile::LongPartitions if plan.targets_autonomy && plan.autonomy_s.is_some() => {
@@ -254,10 +255,15 @@ fn sequential_faults(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(TrueTime, SimF
     let mut at = lease + rng.below(2 * SECOND);
     while at < plan.heal_at {
         let (fault, lasts) = random_single_fault(plan, rng);
+        let recovery = lease + plan.timings.checkout_ttl_ms * MS;
+        // The fault that stays comes at the end, and is the only one at its time, too.
+        if plan.has_lasting_faults && at + lasts + recovery > plan.heal_at {
+            break;
+        }
         faults.push((at, fault));
         // The next machine fails only when the calls of this one have moved and have been renewed
         // once at their new node.
-        at += lasts + lease + plan.timings.checkout_ttl_ms * MS + rng.below(2 * lease);
+        at += lasts + recovery + rng.below(2 * lease);
     }
     faults
 }
@@ -266,7 +272,9 @@ fn sequential_faults(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(TrueTime, SimF
 fn random_single_fault(plan: &RunPlan, rng: &mut SeededRng) -> (SimFault, TrueTime) {
     let lease = plan.timings.lease_ms * MS;
     let victim = random_victim(plan, rng);
-    let lasts = rng.between(lease / 10, 2 * lease);
+    // A fault that outlasts a license shows whether a call only waits for its end.
+    let longest = if plan.is_dense { plan.timings.checkout_ttl_ms * MS * 3 / 2 } else { 2 * lease };
+    let lasts = rng.between(lease / 10, longest);
     let with_engines = rng.chance_per_mille(500);
     match rng.below(8) {
         0 | 1 => (SimFault::Crash { victim, downtime: lasts, is_proven: true }, lasts),

@@ -115,6 +115,7 @@ impl SimWorld {
         if !is_proven {
             self.event_counts.count("fault node back without proof that its predecessor is gone");
             self.machines[machine].predecessors.clear();
+            self.machines[machine].health.replaced_at = Some(self.now);
         }
         self.crash(machine);
         self.queue.push(self.now + downtime, SimEvent::Restart { machine });
@@ -125,6 +126,7 @@ impl SimWorld {
         let Some(process) = self.machines[machine].process.take() else { return };
         self.trace(|| format!("process {process} on machine {machine} dies"));
         self.collect_grantor_counters(process);
+        self.machines[machine].health.awake_since = None;
         let dead = &mut self.processes[process];
         dead.is_running = false;
         dead.leader_state = None;
@@ -144,7 +146,8 @@ impl SimWorld {
 
     pub(crate) fn on_restart(&mut self, machine: MachineIndex) {
         let host = &self.machines[machine];
-        if host.process.is_some() || host.is_retired || (host.is_removed && self.is_healed) {
+        let stays_down = self.outsiders.contains(&machine) || (host.is_removed && self.is_healed);
+        if host.process.is_some() || host.is_retired || stays_down {
             return;
         }
         let ended_processes = host.predecessors.clone();
@@ -163,6 +166,7 @@ impl SimWorld {
         let now = self.clock_of(process);
         self.processes[process].grantor.drain(now);
         self.processes[process].is_draining = true;
+        self.machines[machine].health.drained_at = Some(self.now);
         self.run_until_idle(process);
         self.queue.push(self.now + DRAIN_TIME, SimEvent::Stop { process, downtime });
     }
@@ -435,6 +439,7 @@ impl SimWorld {
         let duplicate = self.add_machine(node, site);
         self.machines[duplicate].disk = self.machines[original].disk.clone();
         self.machines[original].is_retired = true;
+        self.machines[original].health.replaced_at = Some(self.now);
         if is_cut_off {
             self.partition_with_engines(original, self.now + lasts);
         }

@@ -5,6 +5,8 @@
 //! * After the recovery time, `CheckAccounting` checks that no unit is frozen or leaked.
 //! * In `RequestAllFree`, an extra engine (the prober) requests all free units at one node, and
 //!   `CheckAllGranted` checks that it got them. This is done at each site, and for each tenant.
+//!
+//! If faults stay, `lasting_faults` takes over after the recovery time.
 
 use std::collections::BTreeMap;
 
@@ -18,21 +20,17 @@ use crate::clock::{MS, SECOND, TrueTime};
 use crate::engine::EngineStage;
 use crate::entitlements::{node_name, parse, removal_commands};
 use crate::event::{FinalCheckStep, SimEvent};
-use crate::plan::{DelayRange, FaultProfile};
 use crate::tenants::PROBED_TENANTS;
 use crate::world::SimWorld;
 
-/// The beginning of the violation for running calls that were lost in a run with one fault at a
-/// time.
-pub(crate) const LOST_TO_ONE_FAULT: &str = "running calls were lost to a single fault";
 /// How long a request for all free units of the cluster waits. The leader recalls idle units from
 /// all nodes, and each return and each draw is a commit.
-const WAIT_MS: u64 = 5_000;
+pub(crate) const WAIT_MS: u64 = 5_000;
 /// The number of requests for all free units: one from each site.
 const PASSES: usize = 2;
 
 impl SimWorld {
-    fn schedule_final_check(&mut self, at: TrueTime, step: FinalCheckStep) {
+    pub(crate) fn schedule_final_check(&mut self, at: TrueTime, step: FinalCheckStep) {
         self.queue.push(at, SimEvent::FinalCheck(step));
     }
 
@@ -42,6 +40,8 @@ impl SimWorld {
             FinalCheckStep::UndoOverrides => self.undo_overrides(),
             FinalCheckStep::CheckAccounting => self.check_accounting(),
             FinalCheckStep::RequestAllFree { pass } => self.request_all_free(pass),
+            FinalCheckStep::RequestAtCore { attempt } => self.request_at_core(attempt),
+            FinalCheckStep::CheckServedAtCore { attempt } => self.check_served_at_core(attempt),
             FinalCheckStep::CheckAllGranted { pass } => self.check_all_granted(pass),
         }
     }
@@ -50,11 +50,16 @@ impl SimWorld {
     /// ones. Machines that are no longer members stop.
     fn heal(&mut self) {
         self.trace(|| "everything is healed".to_owned());
+        if self.plan.has_lasting_faults {
+            self.leave_faults_in_place();
+        } else {
+            self.partitions.heal(self.now);
+        }
         self.is_healed = true;
-        self.partitions.heal(self.now);
-        let network = &mut self.plan.network;
-        network.peer_delay = DelayRange::new(MS / 2, network.peer_delay.max.min(40 * MS));
-        network.engine_delay = DelayRange::new(MS / 2, network.engine_delay.max.min(20 * MS));
+        if self.plan.network.speed_up() {
+            (0..self.machines.len())
+                .for_each(|machine| self.mark_unhealthy(machine, "it was slow"));
+        }
         self.raft.no_leader_until = 0;
         self.raft.stalled_until = 0;
         for machine in 0..self.machines.len() {
@@ -69,6 +74,9 @@ impl SimWorld {
         }
         for process in 0..self.processes.len() {
             let state = &mut self.processes[process];
+            if self.outsiders.contains(&state.machine) {
+                continue;
+            }
             state.paused_until = state.paused_until.min(self.now);
             if state.is_draining && state.is_running {
                 let machine = state.machine;
@@ -84,7 +92,10 @@ impl SimWorld {
         for engine in 0..self.plan.engines {
             self.wind_down_engine(engine);
         }
-        let recovered_at = self.now + self.plan.recovery_time();
+        // Calls that end while faults stay may not reach their node with the check-in.
+        let last_calls =
+            if self.outsiders.is_empty() { 0 } else { self.plan.timings.checkout_ttl_ms * MS };
+        let recovered_at = self.now + last_calls + self.plan.recovery_time();
         self.schedule_final_check(recovered_at, FinalCheckStep::CheckAccounting);
     }
 
@@ -127,6 +138,9 @@ impl SimWorld {
         if recovered_at > self.now {
             self.schedule_final_check(recovered_at, FinalCheckStep::CheckAccounting);
             return;
+        }
+        if !self.outsiders.is_empty() {
+            return self.request_at_core(0);
         }
         if self.has_call_with_deadline() {
             self.schedule_final_check(self.now + SECOND, FinalCheckStep::CheckAccounting);
@@ -216,21 +230,26 @@ impl SimWorld {
         self.trace(|| format!("somebody asks for all that is free: {lines:?}"));
         self.drawable_pools_at_request = self.count_drawable_pools();
         self.was_switching_at_request = self.is_switching_pools();
-        let request = RequestId(self.rng.bytes16());
-        let item = CheckoutItem {
-            request,
-            client,
-            lines,
-            wait_ms: WAIT_MS,
-            engine_build: None,
-            tenant: name,
-            engine: EngineSlot::default(),
-        };
+        let item = self.probe(pass, lines);
         self.start_checkout(prober, item, node);
         self.set_engine_wake(prober);
         // A tenant's call may have a longest duration, so it is checked as soon as it is granted.
         let at = self.now + if self.tenants.is_enabled { 0 } else { (WAIT_MS + 2_000) * MS };
         self.schedule_final_check(at, FinalCheckStep::CheckAllGranted { pass });
+    }
+
+    /// The prober's request in this pass.
+    pub(crate) fn probe(&mut self, pass: usize, lines: Vec<FeatureUnits>) -> CheckoutItem {
+        let (client, tenant) = PROBED_TENANTS[pass];
+        CheckoutItem {
+            request: RequestId(self.rng.bytes16()),
+            client: ClientId::from_name(client),
+            lines,
+            wait_ms: WAIT_MS,
+            engine_build: None,
+            tenant: self.tenants.is_enabled.then(|| parse(tenant)),
+            engine: EngineSlot::default(),
+        }
     }
 
     fn check_all_granted(&mut self, pass: usize) {
@@ -287,19 +306,15 @@ impl SimWorld {
         }
     }
 
-    /// Ends the run. With one fault at a time, only an autonomy may have cost a running call.
-    fn finish(&mut self) {
+    pub(crate) fn finish(&mut self) {
         for process in 0..self.processes.len() {
             if self.processes[process].is_running {
                 self.collect_grantor_counters(process);
             }
         }
-        self.check_replicas();
-        self.check_tenant_usage();
-        let losses = self.lost_calls.iter().filter(|loss| !loss.is_due_to_autonomy);
-        let losses: Vec<&str> = losses.map(|loss| loss.description.as_str()).collect();
-        if self.plan.profile == FaultProfile::SingleFault && !losses.is_empty() {
-            self.record_violation(format!("{LOST_TO_ONE_FAULT}: {}", losses.join("; ")));
+        if self.outsiders.is_empty() {
+            self.check_replicas();
+            self.check_tenant_usage();
         }
         self.is_finished = true;
     }

@@ -1,7 +1,7 @@
 //! The simulator's ground truth about the health of each machine: whether anything except its own
 //! software could keep it from granting, such as a pause, a partition or a missing leader. The
 //! checks use it to tell a failure that a fault explains from a bug. It is updated with every Raft
-//! tick, after every fault, and before a failed renewal is explained.
+//! tick, after every fault, and before a lost call is judged.
 //!
 //! A machine is *healthy* while no fault affects it. It is *ready* once it has also had the time to
 //! recover from the last one.
@@ -18,7 +18,18 @@ use crate::world::SimWorld;
 pub(crate) struct MachineHealth {
     /// Since when the machine has been healthy. A change of the leader always interrupts this,
     /// because the health is updated while there is no leader.
-    healthy_since: Option<TrueTime>,
+    pub(crate) healthy_since: Option<TrueTime>,
+    /// When the machine was last ready.
+    pub(crate) last_ready_at: Option<TrueTime>,
+    /// Since when its process has run without a pause.
+    pub(crate) awake_since: Option<TrueTime>,
+    /// Since when no message of it can have reached a leader.
+    pub(crate) silent_since: Option<TrueTime>,
+    pub(crate) started_at: TrueTime,
+    pub(crate) drained_at: Option<TrueTime>,
+    /// When its lease last ended so that no later process continues it: by a fence, a lost disk, a
+    /// copy, or a crash without proof.
+    pub(crate) replaced_at: Option<TrueTime>,
     /// When the machine became unhealthy. Short recoveries in between do not count.
     unhealthy_since: TrueTime,
     /// How long the machine was unhealthy the last time.
@@ -35,15 +46,32 @@ pub(crate) struct MachineHealth {
 /// How long a lost message between nodes can delay them. Both sides retry after half a second, and
 /// may have to do so a second time.
 const MESSAGE_FAULT_DELAY: TrueTime = 2 * SECOND;
-pub(crate) const MESSAGE_LOST: &str = "a message between nodes was lost";
+const MESSAGE_LOST: &str = "a message between nodes was lost";
 
 impl SimWorld {
     pub(crate) fn update_health(&mut self) {
         for machine in 0..self.machines.len() {
             let diagnosis = self.diagnose(machine);
             self.record_health(machine, diagnosis);
+            self.record_contact(machine);
             self.check_one_way_partition(machine);
         }
+    }
+
+    fn record_contact(&mut self, machine: MachineIndex) {
+        let now = self.now;
+        let is_ready = self.ready_since(machine).is_ok();
+        let is_awake =
+            self.machines[machine].process.is_some_and(|process| !self.is_paused(process));
+        let is_cut_off = self.raft.leader.map(|leader| {
+            let leader = NetworkPeer::Machine(self.processes[leader].machine);
+            self.partitions.is_partitioned(NetworkPeer::Machine(machine), leader, now)
+        });
+        let health = &mut self.machines[machine].health;
+        let is_silent = !is_awake || is_cut_off.unwrap_or(health.silent_since.is_some());
+        health.awake_since = health.awake_since.or(Some(now)).filter(|_| is_awake);
+        health.silent_since = health.silent_since.or(Some(now)).filter(|_| is_silent);
+        health.last_ready_at = is_ready.then_some(now).or(health.last_ready_at);
     }
 
     /// Checks that a node which receives no messages loses its lease. Otherwise it would hold units
@@ -117,6 +145,7 @@ impl SimWorld {
                 }
                 health.healthy_since = None;
                 health.reason = reason;
+                self.note_fault();
             }
             (Err(reason), None) => health.reason = reason,
         }

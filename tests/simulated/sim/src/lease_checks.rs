@@ -38,12 +38,6 @@ impl SimWorld {
         before: &Ledger,
     ) {
         self.record_moves(command, outcome, before);
-        let connected = before.connected_leases();
-        self.connected_at.extend(connected.map(|(_, lease)| (lease.epoch, self.now)));
-        let reserve_before = |id| before.pools().get(id).map_or(0, |pool| pool.reserve);
-        if self.raft.ledger.pools().iter().any(|(id, pool)| pool.reserve > reserve_before(id)) {
-            self.freed_at = self.now;
-        }
         match command {
             Command::Operate { .. } => self.check_freed_units(before),
             Command::Heartbeat { .. }
@@ -106,6 +100,9 @@ impl SimWorld {
         let closed =
             ledger.pools().iter().filter(|(_, pool)| pool.reserve < 0 || !is_grantable(pool));
         let closed: Vec<PoolId> = closed.map(|(id, _)| *id).collect();
+        for pool in self.pool_closed_since.keys().chain(&closed) {
+            self.pool_closed_until.insert(*pool, ledger.version());
+        }
         self.pool_closed_since.retain(|pool, _| closed.contains(pool));
         for pool in closed {
             self.pool_closed_since.entry(pool).or_insert(self.now);
@@ -165,12 +162,10 @@ impl SimWorld {
             .filter(|(_, allocation)| allocation.state == ended_state)
             .map(|(id, allocation)| (*id, allocation.node, allocation.epoch, allocation.units))
             .collect();
-        let mut has_new_end = false;
         for (id, node, epoch, units) in ended {
             if !self.ended_allocations.insert(id) {
                 continue;
             }
-            has_new_end = true;
             // The epoch is over only when the node may grant none of its units any more. It may
             // keep some for longer, because of an autonomy.
             let ledger = &self.raft.ledger;
@@ -186,9 +181,6 @@ impl SimWorld {
             if !units.is_zero() {
                 self.check_holders(id, epoch);
             }
-        }
-        if has_new_end {
-            self.lease_ended_at = self.now;
         }
     }
 
@@ -287,7 +279,9 @@ impl SimWorld {
                 ledger.allocation(*allocation).map_or(0, |source| source.units.get())
             };
             let taken = units(before).saturating_sub(units(&self.raft.ledger));
-            if taken > *max_units {
+            // The same operation may return units of an allocation that is still live.
+            let is_frozen = self.ended_allocations.contains(allocation);
+            if is_frozen && taken > *max_units {
                 self.record_violation(format!(
                     "double use: {taken} units were reclaimed from allocation {allocation}, \
                      {max_units} of them for the first time"
@@ -308,7 +302,7 @@ impl SimWorld {
             if licensed.valid_until_true <= self.now {
                 continue;
             }
-            let Some(receipt) = &licensed.content else { continue };
+            let receipt = &licensed.content;
             if let Some(line) = receipt.lines.iter().find(|line| is_unfrozen(&line.allocation)) {
                 let left_ms = (licensed.valid_until_true - self.now) / MS;
                 let pool = line.pool;
@@ -414,7 +408,9 @@ impl SimWorld {
                 continue;
             }
             let is_open = ledger.sets().check_draw(&pool.spec, site).is_ok()
-                && !view.overdrawn.contains(&allocation.pool);
+                && !view.overdrawn.contains(&allocation.pool)
+                && self.pool_closed_until.get(&allocation.pool.whole())
+                    <= Some(&state.grantor.synced_version());
             // An isolated node answers `CutOff` even if the engine is too new for its sets.
             let set = ledger.sets().get(&pool.spec.set);
             let is_maintained =

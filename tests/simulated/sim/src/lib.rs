@@ -13,16 +13,17 @@
 //! | `clock` | true time, and the clocks that machines read |
 //! | `network`, `raft` | messages; an abstract replicated log |
 //! | `process`, `leader`, `wake` | a node: grantor, replica and allocator |
-//! | `engine`, `engine_responses`, `last_renewal` | an engine that follows the API's rules in code of its own |
+//! | `engine`, `engine_responses`, `last_renewal`, `roaming` | an engine that follows the API's rules in code of its own |
 //! | `sdk` | the SDK's real state machine beside it |
-//! | `fault_injection`, `final_check` | injecting faults; the final check after the last fault |
+//! | `fault_injection`, `lasting_faults` | injecting faults, and leaving some in place |
+//! | `final_check` | the check after the last fault |
 //! | `members`, `entitlements` | membership changes; entitlements |
 //! | `checks`, `lease_checks`, `claim_checks` | invariants that must hold at any time |
-//! | `renewal_failures`, `health` | faults that may explain a failed renewal |
+//! | `judge`, `health` | the guarantees, as engines see them; which faults affect a machine |
 //! | `failover` | operators' orders for sites and backup sets, and when a set must be active |
 //! | `waiters` | waiting requests, which must not be denied idle units |
 //! | `event_counts`, `coverage` | counts of each kind of event, and the kinds that must occur |
-//! | `mutation`, `message_mutations`, `timing_mutations` | rules that are removed to test the simulator |
+//! | `mutation`, `*_mutations` | rules that are removed to test the simulator |
 //! | `tenants` | policies and evictions among the faults, with their checks and scenes |
 //! | `two_sites` | unlimited autonomy among the faults, with its checks |
 //! | `metering` | a simulation of billed usage, which must be counted once |
@@ -35,7 +36,7 @@
 //!
 //! **Not simulated:** Raft, whose guarantees are assumed; disks; wire formats.
 
-mod call_checks;
+mod call_mutations;
 mod checks;
 mod claim_checks;
 mod clock;
@@ -51,7 +52,9 @@ mod fault;
 mod fault_injection;
 mod final_check;
 mod health;
+mod judge;
 mod last_renewal;
+mod lasting_faults;
 mod leader;
 mod lease_checks;
 mod members;
@@ -65,9 +68,9 @@ mod network;
 mod plan;
 mod process;
 mod raft;
-mod renewal_failures;
 pub mod results;
 mod rng;
+mod roaming;
 mod runner;
 mod sdk;
 pub mod service;
@@ -85,9 +88,11 @@ mod world;
 pub use coverage::{missing_kinds, unknown_kinds};
 pub use event_counts::EventCounts;
 pub use mutation::Mutation;
+pub use plan::FIRST_DENSE_SEED;
 pub use runner::{
     MAX_SEEDS, SeedProgressFn, SeedReport, SeedsSummary, TO_THE_END, digest, find_detecting_seed,
-    run, run_many, run_metering_many, run_tenants_many, run_traced, run_two_sites_many,
+    measure_detection, run, run_many, run_metering_many, run_tenants_many, run_traced,
+    run_two_sites_many,
 };
 pub use tenants::FIRST_TENANT_SEED;
 pub use two_sites::FIRST_TWO_SITE_SEED;

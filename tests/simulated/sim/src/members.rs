@@ -66,6 +66,7 @@ impl SimWorld {
         host.node = new_node;
         host.disk = Default::default();
         host.record = None;
+        host.health.replaced_at = Some(self.now);
         host.predecessors.clear();
         let admit =
             Command::Admit { node: new_node, site: host.site.clone(), name: node_name(new_node) };
@@ -83,6 +84,7 @@ impl SimWorld {
         if self.machines[machine].is_removed {
             return;
         }
+        self.machines[machine].health.replaced_at = Some(self.now);
         let node = self.machines[machine].node;
         // The operator says that the node is powered off only if no process runs with its id.
         let mut same_id = self.machines.iter().filter(|other| other.node == node);

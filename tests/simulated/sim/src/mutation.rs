@@ -4,11 +4,12 @@
 //!
 //! The state machines of `crates/rules` (the ledger, each node's grantor and the leader's allocator) stay
 //! unchanged. The simulator tampers with their inputs and outputs instead. This file lists all
-//! mutations. `timing_mutations`, `message_mutations`, `tenants`, `two_sites` and `service` implement them.
+//! mutations. The files `*_mutations`, `tenants`, `two_sites` and `service` implement them.
 //!
 //! T is the duration of a node's lease, TTL the lifetime of a checkout without a renewal, and ρ the
 //! largest error of a clock's rate. An autonomy is how long an isolated site may keep granting.
 
+use crate::judge::LOST_CALL_PREFIX;
 use crate::service::SERVICE_PREFIX;
 use crate::tenants::FIRST_TENANT_SEED;
 use crate::tenants::scenes::SCENE_PREFIX;
@@ -128,11 +129,11 @@ mutations! {
     /// Checkout moves (ADR 6): the ledger forgets where a checkout went while engines may still
     /// show its old receipt.
     ForwardingRecordDroppedAtOnce = ("the ledger forgets where a checkout has moved", 393)
-        => ["no fault explains", "engines may use"],
+        => [LOST_CALL_PREFIX, "engines may use"],
     /// Checkout moves (ADR 12): the ledger forgets where merged units were while receipts still
     /// name that place.
     MergeRecordDroppedAtOnce = ("the ledger forgets where merged units were", 1794)
-        => ["no fault explains", "engines may use"],
+        => [LOST_CALL_PREFIX, "engines may use"],
     /// Reductions: a grantor keeps granting from a pool that has lost units in a reduction.
     ReductionIgnored = ("a node ignores a reduction", 28)
         => ["which was closed or overdrawn"],
@@ -231,7 +232,7 @@ mutations! {
         => ["above its cap"],
     /// Caps: a node takes a call over only if a permit is free.
     RunningCallNeedsPermit = ("a running call needs a permit", 1_000_000_097)
-        => ["quota after"],
+        => ["quota from node", "QUOTA from node"],
     /// Caps: the ledger gives no permits for running calls that lack them.
     PermitsNotOverdrawn = ("missing permits are not overdrawn", 1_000_000_011)
         => ["scene: calls above a new cap"],
@@ -382,9 +383,25 @@ mutations! {
     /// Unlimited autonomy: an adopted activation stays on the disk.
     ActivationReportedTwice = ("an activation is reported twice", 2_000_000_158)
         => ["counts twice"],
+    /// Checkout moves: a checkout expires while its node reclaims some of its units, and is renewed with
+    /// those alone.
+    ReturningCallShrinks = ("a renewal shrinks a returning call", 10_000_003)
+        => ["licenses a call that uses"],
+    /// Checkout moves: each renewal begins a slow move from the start.
+    SlowMoveStartsOver = ("a slow move starts over", 10_000_000)
+        => [LOST_CALL_PREFIX],
+    /// Autonomy: a node without a lease renews none of its calls.
+    IsolatedHolderRefuses = ("isolated holders refuse renewals", 2_010_000_000)
+        => [LOST_CALL_PREFIX],
 }
 
 impl Mutation {
+    /// The position in [`Mutation::ALL`], counted from 1.
+    #[must_use]
+    pub fn number(self) -> usize {
+        self as usize + 1
+    }
+
     /// Whether this violation shows the missing rule itself, and not only a side effect of how it
     /// was removed. The violation is recognized by a part of its text, so keep the symptoms in
     /// step with the texts of the checks.
@@ -403,7 +420,7 @@ impl Mutation {
         self.symptoms().iter().any(|symptom| symptom.starts_with(SERVICE_PREFIX))
     }
 
-    /// Where the search for a detecting seed begins.
+    /// The first seed of the mutation's mode: plain, with tenants, or with two sites.
     pub(crate) fn first_seed(self) -> u64 {
         self.known_seed() / FIRST_TENANT_SEED * FIRST_TENANT_SEED
     }

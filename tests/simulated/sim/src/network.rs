@@ -60,8 +60,18 @@ impl PartitionTable {
 
     /// Ends all partitions.
     pub(crate) fn heal(&mut self, now: TrueTime) {
-        for until in self.0.values_mut() {
-            *until = (*until).min(now);
+        self.prolong(now, now, |_, _| false);
+    }
+
+    /// Lets the present partitions of some links last until `end`, and ends all others.
+    pub(crate) fn prolong(
+        &mut self,
+        now: TrueTime,
+        end: TrueTime,
+        stays: impl Fn(NetworkPeer, NetworkPeer) -> bool,
+    ) {
+        for ((from, to), until) in self.0.iter_mut().filter(|(_, until)| **until > now) {
+            *until = if stays(*from, *to) { end } else { now };
         }
     }
 }

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use leasehold_grantor::message::{
     CheckoutItem, CheckoutLifetime, EngineUsage, GrantorEffect, GrantorResponse,
 };
+use leasehold_grantor::receipt::Receipt;
 use leasehold_grantor::{Grantor, GrantorConfig};
 use leasehold_leader::allocator::message::{HeartbeatRequest, OpenLeaseRequest};
 use leasehold_ledger::command::Command;
@@ -69,10 +70,9 @@ pub(crate) struct SimProcess {
     pub(crate) requests: BTreeMap<ResponseTicket, ReceivedRequest>,
     /// The checkout requests that this process has granted.
     pub(crate) granted: BTreeSet<RequestId>,
-    /// For each pool: when the node was last busy with it while a renewal waited.
-    pub(crate) busy_at: BTreeMap<PoolId, TrueTime>,
-    /// When another node last asked this one to hand each checkout over.
-    pub(crate) hand_over_asked_at: BTreeMap<CheckoutId, TrueTime>,
+    /// For `call_mutations`: the last answer for each checkout, and when the ledger last answered.
+    pub(crate) last_receipts: BTreeMap<CheckoutId, (Moment, Receipt)>,
+    pub(crate) operated_at: TrueTime,
     last_ticket: ResponseTicket,
     pub(crate) wake_at: Option<TrueTime>,
     /// How often in a row the grantor asked to be woken again at once.
@@ -146,8 +146,8 @@ impl SimProcess {
             rpcs_in_flight: BTreeMap::new(),
             requests: BTreeMap::new(),
             granted: BTreeSet::new(),
-            busy_at: BTreeMap::new(),
-            hand_over_asked_at: BTreeMap::new(),
+            last_receipts: BTreeMap::new(),
+            operated_at: 0,
             last_ticket: 0,
             wake_at: None,
             idle_wakes: 0,
@@ -247,7 +247,7 @@ impl SimWorld {
                         let unclaimed_before = unclaimed(&state.grantor);
                         state.grantor.handle_renew(now, client, &receipt, age_ms, &usage, ticket);
                         if unclaimed(&state.grantor) < unclaimed_before {
-                            self.check_claim(&receipt);
+                            self.check_claim(process, &receipt);
                         }
                     }
                     Some(reason) => {
@@ -307,9 +307,6 @@ impl SimWorld {
                 self.on_allocator_request(process, from, rpc_id, request);
             }
             SimPeerRequest::HandOver { receipt, to } => {
-                if let Ok(receipt) = self.receipt_keys.open(&receipt) {
-                    self.processes[process].hand_over_asked_at.insert(receipt.checkout, self.now);
-                }
                 let reply_to = SimReplyTo::Peer { process: from, rpc_id };
                 let ticket = self.new_ticket(process, reply_to, u64::MAX);
                 self.processes[process].grantor.handle_hand_over(now, &receipt, to, ticket);
@@ -361,6 +358,7 @@ impl SimWorld {
     ) {
         let now = self.clock_of(process);
         if matches!(response, PeerResponse::Operated(_)) {
+            self.processes[process].operated_at = self.now;
             let in_flight = &mut self.processes[process].operation_in_flight;
             if let Some((epoch, number)) = *in_flight
                 && key == (PeerRequestKey::Operate { epoch, number })
@@ -422,8 +420,9 @@ impl SimWorld {
             let is_done = effects.is_empty()
                 && (self.is_paused(process) || !self.perform_allocator_effects(process));
             for effect in effects {
+                let Some(effect) = self.mutated_effect(process, effect) else { continue };
                 self.check_answer(process, &effect);
-                self.check_call_is_covered(process, &effect);
+                self.note_answer(process, &effect);
                 self.check_tenant_answer(process, &effect);
                 self.maybe_pause_mid_step(process);
                 if self.is_paused(process) {
@@ -444,7 +443,6 @@ impl SimWorld {
         self.check_grantor(process);
         self.check_free_unlimited_units(process);
         self.record_reported_calls(process);
-        self.record_busy_pools(process);
         self.set_wake(process);
     }
 

@@ -16,7 +16,7 @@ use crate::clock::{MS, SECOND, TrueTime};
 use crate::event::{MachineIndex, ProcessIndex, SimEvent};
 use crate::fault::{FaultTarget, SimFault};
 use crate::network::NetworkPeer;
-use crate::plan::FaultProfile;
+use crate::plan::{FaultProfile, SLOW_SYNCS};
 use crate::trace::debug_line;
 use crate::world::SimWorld;
 
@@ -150,7 +150,12 @@ impl SimWorld {
             checkpoint: Checkpoint::default(),
         });
         let delay = self.plan.network.commit_delay;
-        let at = self.now + self.rng.between(delay.min, delay.max);
+        let at = if delay == SLOW_SYNCS {
+            // The disks are always busy, so an entry waits for the sync in progress, and then for its own.
+            (self.now / delay.min + 2) * delay.min
+        } else {
+            self.now + self.rng.between(delay.min, delay.max)
+        };
         let term = self.raft.term;
         let index = self.raft.log.len();
         self.queue.push(at, SimEvent::Commit { term, index });
@@ -198,13 +203,10 @@ impl SimWorld {
             let is_heartbeat = matches!(command, Command::Heartbeat { .. });
             let is_compared = !is_heartbeat || self.rng.chance_per_mille(60);
             let before = is_compared.then(|| self.raft.ledger.clone());
-            let drawable_before = self.count_drawable_pools();
             let outcome = self.raft.ledger.apply(command);
             self.check_activation();
             self.update_cap_promises();
-            if self.count_drawable_pools() > drawable_before {
-                self.freed_at = self.now;
-            }
+            self.note_terms(command);
             self.trace(|| {
                 format!("committed {index}: {} => {}", debug_line(command), debug_line(&outcome))
             });
@@ -340,6 +342,11 @@ impl SimWorld {
     pub(crate) fn become_leaderless(&mut self) {
         self.raft.leader = None;
         self.raft.step_down_at = None;
+        if self.plan.network.commit_delay == SLOW_SYNCS {
+            // The votes and the first entry need a sync each. Timeouts come on top.
+            self.raft.no_leader_until =
+                self.raft.no_leader_until.max(self.now + 2 * SLOW_SYNCS.min);
+        }
         self.trace(|| "no leader".to_owned());
     }
 
@@ -349,7 +356,7 @@ impl SimWorld {
             return;
         }
         let candidates: Vec<ProcessIndex> = self
-            .members()
+            .core()
             .into_iter()
             .filter_map(|machine| self.active_process(machine))
             .filter(|process| self.has_quorum(*process))

@@ -10,10 +10,8 @@ use leasehold_results::{LayerResults, MutationResult};
 
 use crate::clock::SECOND;
 use crate::coverage::known_kinds;
-use crate::final_check::LOST_TO_ONE_FAULT;
-use crate::mutation::Mutation;
-use crate::renewal_failures::LOST_CALL_PREFIX;
-use crate::runner::{MAX_SEEDS, SeedReport, SeedsSummary, search_order};
+use crate::judge::LOST_CALL_PREFIX;
+use crate::runner::{SeedReport, SeedsSummary};
 use crate::service::missed_goals;
 use crate::vendor;
 
@@ -22,7 +20,8 @@ const FAULT_PREFIX: &str = "fault ";
 
 /// The rules that the simulator checks. Each text ends with the moments at which the rule is
 /// checked.
-const CHECKS: [&str; 23] = [
+const CHECKS: [&str; 25] = [
+    "engines use no more units of a feature than its sets have had, after each grant and renewal",
     "a license has all units that its engine has asked for, after each grant and renewal",
     "units in valid checkouts <= allocated units, in true time, after each grant, renewal and \
      commit",
@@ -41,8 +40,9 @@ const CHECKS: [&str; 23] = [
      equal, in a sample of their steps and at the end",
     "if a pool ends or has too many units in use, healthy nodes soon stop granting from it, at \
      each grant",
-    "each failed renewal and each lost call has a reason in true time; with one fault at a time no \
-     call is lost, unless an autonomy withholds its units and no others are free",
+    "each lost call has an excuse that the guarantees list; with one fault at a time, only an \
+     autonomy is one",
+    "if faults stay, a healed quorum or site grants all that the guarantees let it, at the end",
     "every request of an engine is answered in time, and no grantor is in a busy loop, each time \
      a grantor wakes",
     "a node that receives no messages loses its lease, every 50 ms",
@@ -107,7 +107,7 @@ pub fn tenants(header: LayerResults, summary: &SeedsSummary) -> LayerResults {
 const TENANT_CHECKS: [&str; 7] = [
     "no checkout takes a tenant above a confirmed cap, with its two exceptions, at each grant",
     "the parts of a pool never grow above the signed units, after every command",
-    "no cap or reservation explains a lost call, at each failed renewal",
+    "no cap or reservation excuses a lost call, at each loss",
     "each tenant gets all that its caps and reservations leave it, after the last fault",
     "usage by tenant adds up to the totals, and a report to the vendor names no tenant, at the end",
     "a node that knows an eviction denies exactly the calls that it names, at each renewal",
@@ -176,13 +176,11 @@ const METERING_CHECKS: [&str; 5] = [
 /// Running calls that were lost although the design promises to keep them. Only the violation of a
 /// seed reports such calls.
 fn lost_calls(report: &SeedReport) -> u64 {
-    match report.violation.as_deref() {
-        Some(violation) if violation.starts_with(LOST_TO_ONE_FAULT) => {
-            report.lost_calls.len() as u64
-        }
-        Some(violation) if violation.starts_with(LOST_CALL_PREFIX) => 1,
-        Some(_) | None => 0,
-    }
+    report
+        .violation
+        .as_ref()
+        .is_some_and(|violation| violation.starts_with(LOST_CALL_PREFIX))
+        .into()
 }
 
 fn volume(summary: &SeedsSummary) -> BTreeMap<String, u64> {
@@ -195,37 +193,16 @@ fn volume(summary: &SeedsSummary) -> BTreeMap<String, u64> {
     ])
 }
 
-/// For each mutation, a seed that detected it, if there is one, and how many seeds were tried.
+/// For each mutation, how many seeds detect it.
 #[must_use]
-pub fn mutations(
-    header: LayerResults,
-    searches: &[(Mutation, Option<SeedReport>)],
-) -> LayerResults {
-    let to_result = |(mutation, report): &(Mutation, Option<SeedReport>)| {
-        let detected_by = report.as_ref().map(|report| {
-            format!("seed {}: {}", report.seed, report.violation.as_deref().unwrap_or_default())
-        });
-        let searched = match report {
-            Some(report) => {
-                search_order(*mutation).take_while(|seed| *seed != report.seed).count() as u64
-            }
-            None => MAX_SEEDS,
-        };
-        MutationResult {
-            name: mutation.name().to_owned(),
-            caught: detected_by.is_some(),
-            seeds: 1 + searched,
-            by: detected_by.unwrap_or_default(),
-        }
-    };
-    let mutations: Vec<MutationResult> = searches.iter().map(to_result).collect();
-    let seeds = mutations.iter().map(|result| result.seeds).sum();
+pub fn mutations(header: LayerResults, mutations: &[MutationResult]) -> LayerResults {
+    let seeds = mutations.iter().map(|result| result.seeds.max(100)).sum();
     LayerResults {
         volume: BTreeMap::from([("seeds".to_owned(), seeds)]),
         checks: vec![
             "each rule, removed by itself, is detected by a check of the simulation".to_owned(),
         ],
-        mutations,
+        mutations: mutations.to_vec(),
         not_covered: vec![
             "rules inside one state machine: the tests of core cover them".to_owned(),
         ],

@@ -2,14 +2,16 @@
 //! seed that detects a mutation, which is a rule of the design that was removed on purpose. The
 //! program `leasehold-sim` and the tests call these functions.
 
+use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::{ControlFlow, Range};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::thread;
+use std::time::{Duration, Instant};
 
-use leasehold_results::revision;
+use leasehold_results::{MutationResult, revision};
 
 use crate::clock::TrueTime;
 use crate::event_counts::EventCounts;
@@ -143,7 +145,7 @@ fn run_world(seed: u64, mutation: Option<Mutation>, is_traced: bool) -> SeedRepo
         option: None,
         violation: world.violation,
         event_counts: world.event_counts,
-        lost_calls: world.lost_calls.into_iter().map(|loss| loss.description).collect(),
+        lost_calls: world.lost_calls,
         over_issued: world.over_issued,
         duration: world.now,
         trace: world.trace_lines.unwrap_or_default(),
@@ -241,11 +243,42 @@ pub fn find_detecting_seed(mutation: Mutation) -> Option<SeedReport> {
         .find(|report| report.violation.is_some())
 }
 
+/// Runs 100 seeds of the mutation's mode, from `first_seed` on. If none detects it, up to [`MAX_SEEDS`] follow.
+#[must_use]
+pub fn measure_detection(mutation: Mutation, first_seed: u64) -> MutationResult {
+    let first = mutation.first_seed() + first_seed;
+    let measured = Mutex::new((Duration::ZERO, BTreeMap::new()));
+    let run_timed = |seed| {
+        let started_at = Instant::now();
+        let violation = run(seed, Some(mutation)).violation;
+        let (time, violations) = &mut *measured.lock().unwrap_or_else(PoisonError::into_inner);
+        *time += started_at.elapsed();
+        violations.extend(violation.map(|violation| (seed, violation)));
+        violations.is_empty()
+    };
+    on_all_cores(first..first + 100, |seed| {
+        run_timed(seed);
+        true
+    });
+    let is_uncaught = || measured.lock().unwrap_or_else(PoisonError::into_inner).1.is_empty();
+    on_all_cores(first + 100..first + MAX_SEEDS, |seed| is_uncaught() && run_timed(seed));
+    let (time, violations) = measured.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let caught = violations.first_key_value();
+    MutationResult {
+        name: mutation.name().to_owned(),
+        caught: caught.is_some(),
+        seeds: caught.map_or(MAX_SEEDS, |(seed, _)| seed - first + 1),
+        of_100_seeds: Some(violations.range(..first + 100).count() as u64),
+        seconds_per_catch: time.as_secs().checked_div(violations.len() as u64),
+        by: caught.map(|(seed, violation)| format!("seed {seed}: {violation}")).unwrap_or_default(),
+    }
+}
+
 /// The seeds with the same profile of faults as the known one come first, because most rules show
 /// in only one profile.
-pub(crate) fn search_order(mutation: Mutation) -> impl Iterator<Item = u64> {
+fn search_order(mutation: Mutation) -> impl Iterator<Item = u64> {
     let known_seed = mutation.known_seed();
-    let mut others: Vec<u64> = (mutation.first_seed()..mutation.first_seed() + MAX_SEEDS).collect();
+    let mut others: Vec<u64> = (known_seed + 1..known_seed + MAX_SEEDS).collect();
     others.sort_by_key(|seed| seed % PROFILE_PERIOD != known_seed % PROFILE_PERIOD);
     std::iter::once(known_seed).chain(others)
 }

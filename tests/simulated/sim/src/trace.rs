@@ -1,6 +1,9 @@
 //! The trace of a simulated run: one line for each notable event, with its true time.
 //! `leasehold-sim --seed N --trace` prints it, so that a developer can debug a failing seed.
 
+use leasehold_ledger::PoolSpec;
+use leasehold_messages::GrantorReport;
+
 use crate::world::SimWorld;
 
 impl SimWorld {
@@ -8,6 +11,28 @@ impl SimWorld {
     pub(crate) fn trace(&mut self, line: impl FnOnce() -> String) {
         if let Some(lines) = &mut self.trace_lines {
             lines.push(format!("{:>12} µs  {}", self.now, line()));
+        }
+    }
+
+    /// Adds where all units are, and which requests wait for some.
+    pub(crate) fn trace_units(&mut self) {
+        for (id, pool) in self.raft.ledger.pools().clone() {
+            let PoolSpec { set, feature, entitled } = pool.spec;
+            let reserve = pool.reserve;
+            self.trace(|| {
+                format!("pool {id} is {feature} of {set}: {reserve} of {entitled} in reserve")
+            });
+        }
+        for process in
+            self.machines.iter().filter_map(|machine| machine.process).collect::<Vec<_>>()
+        {
+            let report = self.processes[process].grantor.status().report;
+            let GrantorReport { pools, held_back, waiting, .. } = report;
+            self.trace(|| {
+                format!(
+                    "process {process}: {pools:?}, held back {held_back:?}, waiting {waiting:?}"
+                )
+            });
         }
     }
 }

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 
+use leasehold_grantor::message::CheckoutItem;
 use leasehold_ledger::id::{FeatureId, PoolId, SiteName};
 use leasehold_messages::{FeatureUnits, ResponseTicket};
 
@@ -19,8 +20,6 @@ use crate::process::ReceivedRequest;
 use crate::tenants::free_at_node;
 use crate::world::SimWorld;
 
-/// The most units of one feature that a request may take, even one of a careless engine.
-const MAX_REQUEST_UNITS: u64 = 3;
 /// A request may overtake one at another node if that one has waited at most twice as long, plus
 /// this time.
 const OVERTAKE_MARGIN: TrueTime = 2 * SECOND;
@@ -30,8 +29,7 @@ const DECISION_TIMEOUT: TrueTime = 450 * MS;
 /// What the simulator knows about waiting requests.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FairnessTracker {
-    /// By site and feature: since when there have been enough units for all requests, and some
-    /// more.
+    /// By site and feature: since when there have been enough units for all requests.
     surplus_since: BTreeMap<(SiteName, FeatureId), TrueTime>,
     /// When the first request in a node's queue was overtaken by a request at another node.
     overtaken_at: BTreeMap<(ProcessIndex, ResponseTicket), TrueTime>,
@@ -43,13 +41,7 @@ pub(crate) struct FairnessTracker {
 impl SimWorld {
     /// How long it takes at most to get a unit that is idle anywhere.
     fn max_delivery_time(&self) -> TrueTime {
-        8 * self.round_trip_time() + 300 * MS
-    }
-
-    /// The time for a request to the leader, its commit and the answer.
-    fn round_trip_time(&self) -> TrueTime {
-        let network = &self.plan.network;
-        2 * network.peer_delay.max + network.commit_delay.max + 10 * MS
+        8 * self.plan.network.round_trip_time() + 300 * MS
     }
 
     pub(crate) fn check_waiters(&mut self) {
@@ -57,7 +49,7 @@ impl SimWorld {
         self.check_overtaken();
     }
 
-    /// Finds the sites and features for which the idle units exceed all demand by a whole request.
+    /// Finds the sites and features for which the idle units exceed all demand.
     fn update_surplus(&mut self) {
         let idle = self.idle_units();
         let needed = self.needed_units();
@@ -72,7 +64,7 @@ impl SimWorld {
                 }
             }
             for (feature, free) in free {
-                if free >= needed.get(feature).copied().unwrap_or(0) + MAX_REQUEST_UNITS {
+                if free > needed.get(feature).copied().unwrap_or(0) {
                     let key = (site.clone(), feature.clone());
                     let since = self.fairness.surplus_since.get(&key).copied().unwrap_or(self.now);
                     surplus_since.insert(key, since);
@@ -101,10 +93,24 @@ impl SimWorld {
         idle
     }
 
-    /// By feature: the units that engines request, and those of calls whose renewal has failed,
+    /// By feature: the units that engines request, and those of calls that wait for a renewal,
     /// because these calls may need substitute units.
     fn needed_units(&self) -> BTreeMap<FeatureId, u64> {
         let mut needed: BTreeMap<FeatureId, u64> = BTreeMap::new();
+        // A node may have other requests than engines know of: late copies, and careless retries.
+        let is_awaited = |request: &ReceivedRequest| {
+            self.engines.iter().any(|engine| {
+                matches!(&engine.stage, EngineStage::Requesting(attempt)
+                    if Some(attempt.item.request) == request.request && attempt.item.lines == request.lines)
+            })
+        };
+        let running = self.processes.iter().filter(|process| process.is_running);
+        let requests = running.flat_map(|process| process.requests.values());
+        for line in
+            requests.filter(|request| !is_awaited(request)).flat_map(|request| &request.lines)
+        {
+            *needed.entry(line.feature.clone()).or_default() += line.units;
+        }
         for engine in &self.engines {
             match &engine.stage {
                 EngineStage::Requesting(attempt) => {
@@ -112,10 +118,11 @@ impl SimWorld {
                         *needed.entry(line.feature.clone()).or_default() += line.units;
                     }
                 }
-                EngineStage::Licensed(licensed) if !licensed.failed_renewals.is_empty() => {
-                    for (pool, units) in licensed.units() {
-                        let Some(pool) = self.raft.ledger.pools().get(&pool) else { continue };
-                        *needed.entry(pool.spec.feature.clone()).or_default() += units;
+                EngineStage::Licensed(licensed)
+                    if licensed.rpc_id.is_some() || !licensed.failed_renewals.is_empty() =>
+                {
+                    for line in &licensed.requested {
+                        *needed.entry(line.feature.clone()).or_default() += line.units;
                     }
                 }
                 EngineStage::Licensed(_) | EngineStage::Idle { .. } => {}
@@ -139,9 +146,15 @@ impl SimWorld {
         }
         let elapsed = self.now - rpc.sent_at;
         let wait = DECISION_TIMEOUT.max(attempt.item.wait_ms * MS);
+        // The node's clock may be fast.
+        let wait = self.plan.timings.shorten_for_drift(wait / MS) * MS;
         // At its deadline, a request is denied even if units are on their way.
         let has_timed_out = elapsed >= wait && wait < self.max_delivery_time();
+        let CheckoutItem { client, tenant, lines, .. } = &attempt.item;
+        // A request may have spent its time on waiting for a permit.
+        let tenant = self.raft.ledger.policy().resolve(*client, tenant.as_ref());
         if has_timed_out
+            || (elapsed >= wait && self.is_capped(tenant, lines))
             || rpc.delivery != DeliveryOutcome::Delivered
             || attempt.item.engine_build.is_some()
         {

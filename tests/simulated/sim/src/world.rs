@@ -17,7 +17,6 @@ use leasehold_ledger::time::Moment;
 use leasehold_ledger::{ActivationCause, Ledger, SetTable};
 use leasehold_types::entitlement::Date;
 
-use crate::call_checks::RequestedUnits;
 use crate::clock::{LocalClock, MS, NOON_TO_MIDNIGHT_MS, SECOND, TrueTime};
 use crate::engine::{EngineStage, NodeSlot, SimEngine};
 use crate::entitlements::{EntitlementGenerator, receipt_keys};
@@ -26,12 +25,12 @@ use crate::event::{
 };
 use crate::event_counts::EventCounts;
 use crate::health::MachineHealth;
+use crate::judge::JudgeNotes;
 use crate::mutation::Mutation;
 use crate::network::{NetworkPeer, PartitionTable};
 use crate::plan::{FaultProfile, RunPlan};
 use crate::process::SimProcess;
 use crate::raft::AbstractRaft;
-use crate::renewal_failures::LostCall;
 use crate::rng::SeededRng;
 use crate::sdk::{SdkEvent, SdkProgram};
 use crate::tenants::TenantOracle;
@@ -56,6 +55,8 @@ pub(crate) struct SimWorld {
     pub(crate) last_arrival: BTreeMap<(NetworkPeer, NetworkPeer), TrueTime>,
     /// Whether all faults have ended, so that the final check has begun.
     pub(crate) is_healed: bool,
+    /// The members whose faults stay after that.
+    pub(crate) outsiders: Vec<MachineIndex>,
     pub(crate) entitlements: EntitlementGenerator,
     /// What engines ask for: see the methods of [`EntitlementGenerator`] with the same names.
     pub(crate) features: Vec<FeatureId>,
@@ -78,12 +79,13 @@ pub(crate) struct SimWorld {
     pub(crate) violation: Option<String>,
     /// Lines of the trace, if one is kept.
     pub(crate) trace_lines: Option<Vec<String>>,
-    pub(crate) lost_calls: Vec<LostCall>,
+    pub(crate) judge: JudgeNotes,
+    /// The calls that were lost with an excuse.
+    pub(crate) lost_calls: Vec<String>,
     /// The largest excess of a pool's units in use over its allocated units.
     pub(crate) over_issued: u64,
     /// When the ledger last moved each checkout.
     pub(crate) moved_at: BTreeMap<CheckoutId, TrueTime>,
-    pub(crate) requested_units: RequestedUnits,
     /// The checkouts that were reclaimed, with the allocations that their units came from.
     pub(crate) reclaimed: BTreeSet<(CheckoutId, AllocationId)>,
     /// Allocations that no node may grant from any more.
@@ -92,12 +94,8 @@ pub(crate) struct SimWorld {
     pub(crate) ended_epochs: BTreeSet<Epoch>,
     /// Since when a pool has had more units allocated than entitled, or has been closed.
     pub(crate) pool_closed_since: BTreeMap<PoolId, TrueTime>,
-    /// When a lease last ended, so that its frozen units could be reclaimed.
-    pub(crate) lease_ended_at: TrueTime,
-    /// When each lease was last live and connected in the ledger.
-    pub(crate) connected_at: BTreeMap<Epoch, TrueTime>,
-    /// When units last became free.
-    pub(crate) freed_at: TrueTime,
+    /// The ledger's version at which that was last so, or ended.
+    pub(crate) pool_closed_until: BTreeMap<PoolId, u64>,
     /// The value of `count_drawable_pools` when the final check asked for all free units.
     pub(crate) drawable_pools_at_request: usize,
     /// Whether running calls were being switched to other pools at that time.
@@ -176,6 +174,7 @@ impl SimWorld {
             partitions: PartitionTable::default(),
             last_arrival: BTreeMap::new(),
             is_healed: false,
+            outsiders: Vec::new(),
             features: entitlements.features(),
             denied_features: entitlements.denied_features(),
             unmaintained_build: entitlements.unmaintained_build(),
@@ -188,17 +187,15 @@ impl SimWorld {
             backup_causes: BTreeSet::new(),
             violation: None,
             trace_lines: is_traced.then(Vec::new),
+            judge: JudgeNotes::default(),
             lost_calls: Vec::new(),
             over_issued: 0,
             moved_at: BTreeMap::new(),
-            requested_units: RequestedUnits::new(),
             reclaimed: BTreeSet::new(),
             ended_allocations: BTreeSet::new(),
             ended_epochs: BTreeSet::new(),
             pool_closed_since: BTreeMap::new(),
-            lease_ended_at: 0,
-            connected_at: BTreeMap::new(),
-            freed_at: 0,
+            pool_closed_until: BTreeMap::new(),
             drawable_pools_at_request: 0,
             was_switching_at_request: false,
             grant_abandoned_at: 0,
@@ -330,6 +327,7 @@ impl SimWorld {
         host.clock.unfreeze(self.now);
         host.clock_faults = UnobservedClockFaults::default();
         host.has_jumped = false;
+        host.health.started_at = self.now;
         new_process.ended_predecessors.clone_from(&ended_processes);
         new_process.applied = host.disk.applied;
         new_process.replica.install(host.disk.ledger.clone(), host.clock.moment(self.now));
@@ -424,7 +422,10 @@ impl SimWorld {
         match event {
             SimEvent::AtMachine { machine, from, message } => {
                 match self.machines[machine].process {
-                    Some(process) => self.on_engine_request(process, from, message),
+                    Some(process) => {
+                        self.note_request(machine, &message.request);
+                        self.on_engine_request(process, from, message);
+                    }
                     None => self.refuse_connection(from, message.rpc_id, machine),
                 }
             }
@@ -472,6 +473,7 @@ impl SimWorld {
         if self.mutation.is_some_and(|mutation| !mutation.is_detected_by(&violation)) {
             return;
         }
+        self.trace_units();
         self.trace(|| format!("VIOLATION {violation}"));
         self.violation.get_or_insert(violation);
     }

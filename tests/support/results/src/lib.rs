@@ -41,12 +41,18 @@ pub struct LayerResults {
 
 /// The result of one mutation test: a rule was removed on purpose, to see whether the layer
 /// notices.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct MutationResult {
     pub name: String,
     pub caught: bool,
     /// Seeds run (or states seen, in the model) until it was caught.
     pub seeds: u64,
+    /// How many of the first 100 seeds caught it, if they all ran.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub of_100_seeds: Option<u64>,
+    /// The processor time of the run for each seed that caught it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub seconds_per_catch: Option<u64>,
     /// The check that caught the mutation.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub by: String,
@@ -73,6 +79,18 @@ impl LayerResults {
         let text = serde_json::to_string_pretty(self)? + "\n";
         fs::write(path, text).with_context(|| format!("can't write {}", path.display()))
     }
+}
+
+/// The command that runs a package in the profile of this program. Cargo names the program's folder
+/// after that profile.
+#[must_use]
+pub fn cargo_run(package: &str) -> String {
+    let program = std::env::current_exe().unwrap_or_default();
+    let profile = match program.parent().and_then(Path::file_name).and_then(|name| name.to_str()) {
+        Some(name @ ("sim" | "release")) => name,
+        Some(_) | None => "dev",
+    };
+    format!("cargo run --profile {profile} -p {package} --")
 }
 
 /// The commit of the work tree, with a `+` if the tree has changes.

@@ -215,6 +215,7 @@ fn find_bugs() -> anyhow::Result<Vec<MutationResult>> {
             caught: true,
             seeds: seed + 1,
             by,
+            ..MutationResult::default()
         });
     }
     Ok(mutations)

@@ -372,7 +372,7 @@ impl MembersWorld {
                 longest_checkout_ms,
                 is_rehearsal: false,
                 order,
-                wall_ms: self.network.wall_origin.elapsed().as_millis().try_into()?,
+                wall_ms: self.network.wall_origin().elapsed().as_millis().try_into()?,
             };
             let (mut metadata, stores) =
                 node.directory.open_for_recovery(NodeId(id), process, &self.network);

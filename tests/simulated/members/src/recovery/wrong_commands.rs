@@ -57,6 +57,10 @@ struct Scene<'a> {
 pub(crate) async fn run_history(world: &mut MembersWorld, seed: u64) -> anyhow::Result<()> {
     let situation = SITUATIONS[usize::try_from(seed)? % SITUATIONS.len()];
     world.trace.record(format_args!("{situation:?}"));
+    // Then recoveries have equal times. Each situation has both kinds of seeds.
+    if seed % 4 == 3 {
+        world.network.lose_time_of_day();
+    }
     let mut scene = Scene::set_up(world, situation).await?;
     for _ in 0..COMMANDS_PER_HISTORY {
         let had_quorum = scene.has_quorum().await;
@@ -178,7 +182,7 @@ impl<'a> Scene<'a> {
             longest_checkout_ms: 0,
             is_rehearsal: false,
             order: OperatorOrder::default(),
-            wall_ms: world.network.wall_origin.elapsed().as_millis().try_into()?,
+            wall_ms: world.network.wall_origin().elapsed().as_millis().try_into()?,
         };
         let (mut metadata, stores) =
             node.directory.open_for_recovery(NodeId(id), process, &world.network);

@@ -47,7 +47,8 @@ fn main() -> anyhow::Result<ExitCode> {
         refuted.push((title, result));
     }
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let command = format!("cargo run --profile sim -p leasehold-model -- {}", arguments.join(" "));
+    let command =
+        format!("{} {}", leasehold_results::cargo_run("leasehold-model"), arguments.join(" "));
     let results = runner::results(&command, &checked, &refuted);
     for (title, count) in results.faults.iter().chain(&results.transitions) {
         writeln!(out, "{count:>10}  {title}")?;

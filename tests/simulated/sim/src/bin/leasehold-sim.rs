@@ -10,10 +10,10 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use leasehold_results::LayerResults;
+use leasehold_results::{LayerResults, MutationResult};
 use leasehold_sim::crowd::{self, CrowdSize};
 use leasehold_sim::{
-    MAX_SEEDS, Mutation, SeedProgressFn, SeedsSummary, digest, find_detecting_seed, missing_kinds,
+    MAX_SEEDS, Mutation, SeedProgressFn, SeedsSummary, digest, measure_detection, missing_kinds,
     results, run_many, run_metering_many, run_tenants_many, run_traced, run_two_sites_many,
     service, unknown_kinds, vendor, witness,
 };
@@ -23,7 +23,7 @@ const USAGE: &str = "usage:
   leasehold-sim --tenants FIRST..END [--minutes N] [--results FILE]
   leasehold-sim --two-sites FIRST..END [--minutes N] [--results FILE]
   leasehold-sim --seed NUMBER [--trace] [--without RULE]
-  leasehold-sim --mutations [--results FILE]
+  leasehold-sim --mutations FIRST [RULE...] [--results FILE]
   leasehold-sim --metering FIRST..END [--minutes N] [--results FILE]
   leasehold-sim --vendor FIRST..END [--minutes N] [--results FILE]
   leasehold-sim --witness FIRST..END [--minutes N] [--results FILE]
@@ -31,6 +31,7 @@ const USAGE: &str = "usage:
   leasehold-sim --digest FIRST..END
   leasehold-sim --crowd [FEATURES CALLS]
 With --minutes, no further seed begins after that time.
+Seeds from 10000000 on are dense.
 RULE is a number of the list that `leasehold-sim --mutations` prints.";
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
@@ -49,6 +50,8 @@ enum SimJob {
         results: Option<PathBuf>,
     },
     Mutations {
+        first_seed: u64,
+        mutations: Vec<Mutation>,
         results: Option<PathBuf>,
     },
     Digest {
@@ -65,7 +68,9 @@ fn main() -> Result<ExitCode> {
         Some(SimJob::SeedRange { layer, seeds, time_limit, results }) => {
             run_range(layer, &seeds, time_limit, results.as_deref())
         }
-        Some(SimJob::Mutations { results }) => search_all_mutations(results.as_deref()),
+        Some(SimJob::Mutations { first_seed, mutations, results }) => {
+            measure_mutations(first_seed, &mutations, results.as_deref())
+        }
         Some(SimJob::Digest { seeds }) => {
             writeln!(io::stdout(), "{:016x}  traces of seeds {seeds:?}", digest(seeds.clone()))?;
             Ok(ExitCode::SUCCESS)
@@ -85,16 +90,20 @@ impl SimJob {
                 let is_traced = rest.first() == Some(&"--trace");
                 let mutation = match rest.get(usize::from(is_traced)..)? {
                     [] => None,
-                    ["--without", rule] => {
-                        let number: usize = rule.parse().ok()?;
-                        let index = number.checked_sub(1)?;
-                        Some(*Mutation::ALL.get(index)?)
-                    }
+                    ["--without", rule] => Some(parse_rule(rule)?),
                     _ => return None,
                 };
                 Some(Self::Replay { seed: seed.parse().ok()?, is_traced, mutation })
             }
-            ["--mutations", rest @ ..] => Some(Self::Mutations { results: results_file(rest)? }),
+            ["--mutations", first_seed, rest @ ..] => {
+                let (rules, rest) =
+                    rest.split_at(rest.iter().take_while(|word| **word != "--results").count());
+                let named: Vec<Mutation> =
+                    rules.iter().map(|rule| parse_rule(rule)).collect::<Option<_>>()?;
+                let mutations = if named.is_empty() { Mutation::ALL.to_vec() } else { named };
+                let first_seed = first_seed.parse().ok()?;
+                Some(Self::Mutations { first_seed, mutations, results: results_file(rest)? })
+            }
             [option, range, rest @ ..] if LAYERS.iter().any(|layer| layer.option == *option) => {
                 let layer = LAYERS.iter().find(|layer| layer.option == *option)?;
                 let (time_limit, rest) = match rest {
@@ -116,6 +125,10 @@ impl SimJob {
             _ => None,
         }
     }
+}
+
+fn parse_rule(number: &str) -> Option<Mutation> {
+    Mutation::ALL.get(number.parse::<usize>().ok()?.checked_sub(1)?).copied()
 }
 
 fn parse_range(text: &str) -> Option<Range<u64>> {
@@ -149,8 +162,7 @@ fn replay(seed: u64, is_traced: bool, mutation: Option<Mutation>) -> Result<Exit
     if report.violation.is_none() {
         return Ok(ExitCode::SUCCESS);
     }
-    let removed = Mutation::ALL.iter().position(|rule| Some(*rule) == mutation);
-    let without = removed.map(|index| format!(" --without {}", index + 1)).unwrap_or_default();
+    let without = mutation.map(|rule| format!(" --without {}", rule.number())).unwrap_or_default();
     writeln!(out, "{}{without}", report.describe_failure())?;
     Ok(ExitCode::FAILURE)
 }
@@ -291,7 +303,7 @@ impl<'a> ResultsWriter<'a> {
     /// `fill` adds its results.
     fn write(&self, arguments: &str, fill: impl Fn(LayerResults) -> LayerResults) -> Result<()> {
         let Some(file) = self.file else { return Ok(()) };
-        let program = "cargo run --profile sim -p leasehold-sim --";
+        let program = leasehold_results::cargo_run("leasehold-sim");
         let header = LayerResults {
             command: format!("{program} {arguments} --results {}", file.display()),
             seconds: self.started_at.elapsed().as_secs(),
@@ -330,24 +342,27 @@ fn print_summary(summary: &SeedsSummary, requires_all_kinds: bool) -> Result<Exi
     Ok(if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn search_all_mutations(file: Option<&Path>) -> Result<ExitCode> {
+fn measure_mutations(
+    first_seed: u64,
+    mutations: &[Mutation],
+    file: Option<&Path>,
+) -> Result<ExitCode> {
     let writer = ResultsWriter::start("mutations", file);
-    let mut searches = Vec::new();
-    let mut out = io::stdout().lock();
-    for (index, mutation) in Mutation::ALL.iter().enumerate() {
-        let report = find_detecting_seed(*mutation);
-        let number = index + 1;
-        let name = mutation.name();
-        match &report {
-            Some(report) => {
-                let violation = report.violation.as_deref().unwrap_or_default();
-                writeln!(out, "{number:>2} {name}: seed {}: {violation}", report.seed)?;
-            }
-            None => writeln!(out, "{number:>2} {name}: SURVIVED {MAX_SEEDS} seeds")?,
-        }
-        searches.push((*mutation, report));
+    let mut measured = Vec::new();
+    for mutation in mutations {
+        let result = measure_detection(*mutation, first_seed);
+        let MutationResult { name, by, .. } = &result;
+        let share = result.of_100_seeds.unwrap_or(0);
+        let verdict = match result.seconds_per_catch {
+            Some(seconds) => format!("{share} of 100 seeds, {seconds} s for each: {by}"),
+            None => format!("SURVIVED {MAX_SEEDS} seeds"),
+        };
+        writeln!(io::stdout(), "{:>3} {name}: {verdict}", mutation.number())?;
+        measured.push(result);
     }
-    writer.write("--mutations", |header| results::mutations(header, &searches))?;
-    let all_detected = searches.iter().all(|(_, report)| report.is_some());
-    Ok(if all_detected { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let all_caught = measured.iter().all(|result| result.caught);
+    writer.write(&format!("--mutations {first_seed}"), |header| {
+        results::mutations(header, &measured)
+    })?;
+    Ok(if all_caught { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

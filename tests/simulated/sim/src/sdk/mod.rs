@@ -4,7 +4,7 @@
 //!
 //! A line decides when its calls begin and end, and the machine does the rest. The line's
 //! [`EngineStage`] mirrors the machine's notices, so all safety checks count its license.
-//! `transport` carries the requests, and `renewals` checks that a fault explains each lost call.
+//! `transport` carries the requests, and `renewals` shows the lines' renewals to the judge.
 
 mod renewals;
 mod transport;
@@ -23,7 +23,7 @@ use transport::ReceivedBatch;
 
 use crate::clock::{MS, TrueTime};
 use crate::engine::{CheckoutAttempt, EngineStage, LicensedCall};
-use crate::event::{EngineIndex, RpcId, SimEvent};
+use crate::event::{EngineIndex, MachineIndex, RpcId, SimEvent};
 use crate::testbed::SDK_TIMEOUTS;
 use crate::world::SimWorld;
 
@@ -46,6 +46,7 @@ pub(crate) struct SdkProgram {
 struct SdkRequest {
     rpc: OutgoingRpc,
     sent: Moment,
+    machine: MachineIndex,
 }
 
 #[derive(Debug)]
@@ -203,7 +204,7 @@ impl SimWorld {
             ClientNotice::Lapsed { key, denied: None, .. } => {
                 let Some(line) = self.line_of(key) else { return };
                 self.event_counts.count("SDK call lapsed");
-                self.check_sdk_lapse(line);
+                self.judge_sdk_lapse(line);
                 self.await_license(line, self.engine_moment(line) + 2 * self.plan.timings.lease_ms);
             }
             ClientNotice::Refused { key, .. } => {
@@ -233,7 +234,7 @@ impl SimWorld {
     fn mirror_license(
         &mut self,
         line: EngineIndex,
-        SdkRequest { rpc, sent }: &SdkRequest,
+        SdkRequest { rpc, sent, machine }: &SdkRequest,
         answers: &RpcAnswers,
         valid_until: Moment,
     ) {
@@ -250,15 +251,23 @@ impl SimWorld {
                 .record_violation(format!("the SDK licenses engine {line} without a grant"));
         };
         self.engines[line].stage = EngineStage::Licensed(LicensedCall {
-            content: self.receipt_keys.open(&receipt).ok(),
+            requested: self.sdk_call(line).item.lines.clone(),
+            content: self.read_receipt(&receipt),
             receipt,
+            earlier_receipts: Vec::new(),
+            is_unbroken: false,
             node: rpc.node,
+            machine: *machine,
+            renewed_at: self.now,
+            planned_return: None,
             sent: *sent,
             valid_until,
             valid_until_true: self.engines[line].clock.true_time_of(valid_until, self.now),
             renew_at: valid_until,
             ends_at,
-            ..LicensedCall::default()
+            is_late: false,
+            rpc_id: None,
+            failed_renewals: Vec::new(),
         });
         self.engines[line].rpcs_in_flight.clear();
         self.record_renewed_call(line);

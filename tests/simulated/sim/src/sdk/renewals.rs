@@ -1,5 +1,5 @@
-//! Records each item of the SDK's batched renewals as a request of its line. So `renewal_failures`
-//! judges the SDK's failed renewals and lost calls like those of the independent engine.
+//! Records each item of the SDK's batched renewals as a request of its line. So the judge
+//! treats the SDK's lost calls like those of the independent engine.
 
 use leasehold_client::state_machine::{OutgoingRpc, RpcAnswers, RpcFailure, RpcItems};
 use leasehold_grantor::message::GrantorResponse;
@@ -8,6 +8,7 @@ use leasehold_wire::v1::renew_answer::Answer;
 
 use crate::engine::{EngineStage, RpcKind};
 use crate::event::{EngineIndex, RpcId};
+use crate::judge::LapseCause;
 use crate::network::DeliveryOutcome;
 use crate::world::SimWorld;
 
@@ -51,8 +52,8 @@ impl SimWorld {
         }
     }
 
-    /// Checks that a fault explains each item that was not renewed.
-    pub(super) fn check_sdk_renewals(
+    /// Notes each item that was not renewed.
+    pub(super) fn note_sdk_renewals(
         &mut self,
         rpc_id: RpcId,
         result: &Result<RpcAnswers, RpcFailure>,
@@ -64,18 +65,15 @@ impl SimWorld {
                 && self.has_valid_license(line)
                 && let Some(rpc) = self.engines[line].rpcs_in_flight.remove(&rpc_id)
             {
-                self.check_current_renewal_failure(line, rpc_id, &rpc, failure);
+                self.note_current_renewal_failure(line, rpc_id, &rpc, failure);
             }
         }
     }
 
-    /// Checks that a fault explains the lapse of a line's license.
-    pub(super) fn check_sdk_lapse(&mut self, line: EngineIndex) {
+    pub(super) fn judge_sdk_lapse(&mut self, line: EngineIndex) {
         self.sdk_call(line).renewal = None;
-        if !std::mem::take(&mut self.sdk_call(line).is_evicted)
-            && let EngineStage::Licensed(held) = &self.engines[line].stage
-        {
-            self.record_lost_call(line, &held.clone(), "in the SDK");
+        if !std::mem::take(&mut self.sdk_call(line).is_evicted) {
+            self.judge_lost_call(line, LapseCause::Expired);
         }
     }
 

@@ -109,7 +109,7 @@ impl SimWorld {
         self.fail_sdk_request(rpc.deadline_ms * MS, rpc_id, timeout);
         self.record_sdk_renewals(rpc_id, &rpc);
         let sent = self.engine_moment(FIRST_LINE);
-        self.program().in_flight.insert(rpc_id, SdkRequest { rpc, sent });
+        self.program().in_flight.insert(rpc_id, SdkRequest { rpc, sent, machine });
         // Only a request that never left is certainly not done: the network may duplicate any other.
         if self.machines[machine].process.is_none() && self.rng.chance_per_mille(700) {
             let refused =
@@ -197,7 +197,7 @@ impl SimWorld {
 
     fn complete_sdk_request(&mut self, rpc_id: RpcId, result: &Result<RpcAnswers, RpcFailure>) {
         let Some(request) = self.program().in_flight.remove(&rpc_id) else { return };
-        self.check_sdk_renewals(rpc_id, result);
+        self.note_sdk_renewals(rpc_id, result);
         if let Ok(RpcAnswers::Checkout(answers)) = result {
             for item in answers {
                 if let Some(checkout_answer::Answer::Granted(granted)) = &item.answer {

@@ -13,6 +13,7 @@ use super::caps::CapExceptions;
 use crate::clock::{MS, SECOND, TrueTime};
 use crate::engine::EngineStage;
 use crate::event::{EngineIndex, ProcessIndex};
+use crate::plan::SLOW_SYNCS;
 use crate::process::ReceivedRequest;
 use crate::world::SimWorld;
 
@@ -66,6 +67,11 @@ impl CallFacts {
 }
 
 impl SimWorld {
+    /// On slow disks, a heartbeat and its view each take seconds.
+    fn age_tolerance_ms(&self) -> u64 {
+        AGE_TOLERANCE_MS + 2 * (self.plan.slowest_operation / SLOW_SYNCS.max) * SLOW_SYNCS.max / MS
+    }
+
     /// The calls whose engines may use their units now, and grants that are on their way to one.
     pub(super) fn running_calls(&self) -> Vec<&CallFacts> {
         let licensed = (0..self.engines.len()).filter_map(|engine| self.checkout_of(engine));
@@ -80,7 +86,7 @@ impl SimWorld {
 
     fn checkout_of(&self, engine: EngineIndex) -> Option<CheckoutId> {
         let EngineStage::Licensed(licensed) = &self.engines[engine].stage else { return None };
-        let receipt = licensed.content.as_ref()?;
+        let receipt = &licensed.content;
         (licensed.valid_until_true > self.now).then_some(receipt.checkout)
     }
 
@@ -104,9 +110,9 @@ impl SimWorld {
     pub(crate) fn record_renewed_call(&mut self, engine: EngineIndex) {
         if self.tenants.is_enabled
             && let EngineStage::Licensed(licensed) = &self.engines[engine].stage
-            && let Some(receipt) = &licensed.content
-            && let Some(call) = self.tenants.calls.get_mut(&receipt.checkout)
+            && let Some(call) = self.tenants.calls.get_mut(&licensed.content.checkout)
         {
+            let receipt = &licensed.content;
             if call.tag.tenant == TenantId::NONE && receipt.tag.tenant != TenantId::NONE {
                 self.event_counts.count("call from before the policy joined a tenant");
                 call.tag.tenant = receipt.tag.tenant;
@@ -179,7 +185,7 @@ impl SimWorld {
         };
         let start_ms = u64::from(call.tag.started_s) * 1_000;
         let error_ms = start_ms.abs_diff(self.raft.ledger.clock_ms());
-        if !call.began_undated && error_ms > AGE_TOLERANCE_MS && self.is_ready(process) {
+        if !call.began_undated && error_ms > self.age_tolerance_ms() && self.is_ready(process) {
             self.record_violation(format!("the start in {receipt:?} is off by {error_ms} ms"));
         }
         *self.tenants.granted_lines.entry(call.tag.account()).or_default() +=
@@ -211,9 +217,9 @@ impl SimWorld {
         let limit_ms = call.max_duration_ms(catalog).unwrap_or(u64::MAX);
         let true_age_ms = (self.now - call.granted_at) / MS;
         let ledger_age_ms = call.tag.age_ms(self.raft.ledger.clock_ms()).unwrap_or(0);
-        let is_overdue = ledger_age_ms.saturating_sub(AGE_TOLERANCE_MS) > limit_ms;
+        let is_overdue = ledger_age_ms.saturating_sub(self.age_tolerance_ms()) > limit_ms;
         let may_be_due =
-            self.plan.timings.extend_for_drift(true_age_ms) + AGE_TOLERANCE_MS > limit_ms;
+            self.plan.timings.extend_for_drift(true_age_ms) + self.age_tolerance_ms() > limit_ms;
         let has_moved = self.processes[process].grantor.status().epoch != Some(call.epoch);
         let verdict = match rule {
             None if call.is_evicted(catalog) || (is_overdue && self.is_ready(process)) => {

@@ -202,6 +202,7 @@ impl SimWorld {
             calls.contains(&other.checkout)
                 && other.epoch == receipt.epoch
                 && other.tag.tenant == receipt.tag.tenant
+                && !self.was_renewed_elsewhere(other.checkout, self.processes[process].machine)
                 && !self.moved_at.contains_key(&other.checkout)
         });
         let all_lines: Vec<FeatureUnits> = local

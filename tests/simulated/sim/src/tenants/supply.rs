@@ -74,7 +74,7 @@ impl SimWorld {
     fn units_used_by(&self, tenant: TenantId, part: PoolId) -> u64 {
         let receipts = self.engines.iter().filter_map(|engine| {
             let EngineStage::Licensed(licensed) = &engine.stage else { return None };
-            licensed.content.as_ref()
+            Some(&licensed.content)
         });
         receipts
             .filter(|receipt| receipt.tag.tenant == tenant)

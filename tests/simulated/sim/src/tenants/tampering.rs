@@ -161,6 +161,9 @@ impl SimWorld {
         if ledger.level() < TENANTS_LEVEL && bytes.first() != Some(&RELEASED_RECEIPT_VERSION) {
             return Some(DenialKind::ReceiptInvalid);
         }
+        if self.refuses_while_isolated(process) {
+            return Some(DenialKind::CutOff);
+        }
         if self.mutation != Some(Mutation::RunningCallNeedsPermit) {
             return None;
         }

@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 
 use leasehold_grantor::AutonomyRecord;
-use leasehold_grantor::receipt::Receipt;
 use leasehold_ledger::command::Command;
 use leasehold_ledger::id::{AllocationId, CheckoutId, PoolId};
 use leasehold_ledger::{Allocation, HolderStep};
 
-use crate::clock::{MS, TrueTime};
+use crate::clock::MS;
 use crate::event::{MachineIndex, ProcessIndex};
 use crate::tenants::free_at_node;
 use crate::world::SimWorld;
@@ -67,9 +66,6 @@ impl SimWorld {
             return;
         }
         let report = state.grantor.status().report;
-        if report.autonomy.is_waiting {
-            self.two_sites.waited_at.insert(state.machine, self.now);
-        }
         let mut in_use: BTreeMap<AllocationId, u64> = BTreeMap::new();
         for receipt in
             self.valid_receipts().into_iter().filter(|receipt| receipt.node == state.node)
@@ -103,10 +99,13 @@ impl SimWorld {
     }
 
     /// Call this when a restarted node has given unclaimed units to the call of this receipt.
-    pub(crate) fn check_claim(&mut self, receipt: &[u8]) {
+    pub(crate) fn check_claim(&mut self, process: ProcessIndex, receipt: &[u8]) {
         let Ok(receipt) = self.receipt_keys.open(receipt) else { return };
+        // Otherwise the renewal has only met the end of the grace period.
+        if self.processes[process].grantor.status().grace_ends_at.is_none() {
+            return;
+        }
         self.event_counts.count("inherited units claimed");
-        self.two_sites.claims.insert((receipt.node, receipt.checkout));
         // Later, the call may be back with a new receipt for the same allocation.
         let has_just_moved = self
             .moved_at
@@ -116,7 +115,8 @@ impl SimWorld {
             self.raft.ledger.allocation(line.allocation).is_some_and(Allocation::is_unlimited)
                 && self.has_left(line.allocation, receipt.checkout)
         });
-        if has_just_moved && was_handed_over {
+        let is_running = self.valid_receipts().iter().any(|held| held.checkout == receipt.checkout);
+        if has_just_moved && was_handed_over && is_running {
             self.record_violation(format!(
                 "a call that was handed over has claimed units: {receipt:?}"
             ));
@@ -138,55 +138,6 @@ impl SimWorld {
         if self.two_sites.activations.get(&node).is_none_or(|(_, episodes)| episodes.is_empty()) {
             self.record_violation(format!("an activation by node {node} never counts"));
         }
-    }
-
-    /// Whether `holder` rightly did not hand a call over at `asked_at`: it has units of a resident set of another site,
-    /// or the holder had just restarted, and could not know that the units are the call's own.
-    pub(crate) fn must_stay_at(
-        &self,
-        holder: MachineIndex,
-        to: MachineIndex,
-        receipt: &Receipt,
-        asked_at: TrueTime,
-    ) -> bool {
-        let ledger = &self.raft.ledger;
-        let mut sets = receipt.lines.iter().filter_map(|line| {
-            ledger.sets().get(&ledger.pools().get(&line.pool.whole())?.spec.set)
-        });
-        sets.any(|set| set.is_resident_backup() && !set.serves_at(&self.machines[to].site))
-            || self.two_sites.waited_at.get(&holder) >= Some(&asked_at)
-    }
-
-    /// Whether an old receipt has claimed inherited units at this machine for a call that has continued elsewhere.
-    /// Until the grace period ends, they may be another call's.
-    pub(crate) fn has_outdated_claim(
-        &self,
-        machine: MachineIndex,
-        receipt: &Receipt,
-        asked_at: TrueTime,
-    ) -> bool {
-        let node = self.machines[machine].node;
-        receipt.node != node
-            && self.two_sites.claims.contains(&(node, receipt.checkout))
-            && self.two_sites.waited_at.get(&machine) >= Some(&asked_at)
-    }
-
-    /// Whether the call has only unlimited units, and this machine's site may draw none of their features.
-    pub(crate) fn is_on_standby_for(&self, machine: MachineIndex, receipt: &Receipt) -> bool {
-        let ledger = &self.raft.ledger;
-        let site = &self.machines[machine].site;
-        let specs = || ledger.pools().values().map(|pool| &pool.spec);
-        receipt.lines.iter().all(|line| {
-            ledger.pools().get(&line.pool.whole()).is_some_and(|pool| {
-                ledger
-                    .sets()
-                    .get(&pool.spec.set)
-                    .is_some_and(|set| set.is_unlimited() && set.is_home_up)
-                    && specs()
-                        .filter(|spec| spec.feature == pool.spec.feature)
-                        .all(|spec| ledger.sets().check_draw(spec, site).is_err())
-            })
-        })
     }
 
     fn has_left(&self, allocation: AllocationId, checkout: CheckoutId) -> bool {

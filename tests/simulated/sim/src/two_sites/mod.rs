@@ -37,10 +37,6 @@ pub(crate) struct TwoSiteOracle {
     activating: BTreeSet<ProcessIndex>,
     /// For each node: how often it has activated the backup set, and the episodes that have adopted that.
     activations: BTreeMap<NodeId, (usize, BTreeSet<u64>)>,
-    /// When each machine last kept units for the calls of an earlier process.
-    waited_at: BTreeMap<MachineIndex, TrueTime>,
-    /// The calls that have claimed such units.
-    claims: BTreeSet<(NodeId, CheckoutId)>,
     /// The newest renewal of each checkout, and its sender.
     renewals: BTreeMap<CheckoutId, (EngineIndex, SimEngineRequest)>,
     /// The node whose activation the ledger has adopted last, until the backup set is on standby.

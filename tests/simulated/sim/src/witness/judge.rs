@@ -90,7 +90,13 @@ impl Judge<'_> {
         let truth = self.truth.use_in(span_ms);
         let is_known = record.coverage_s.get(&None) == Some(&60);
         // Calls of an ended contract may finish beside those of its renewal.
-        let in_force = units_in_force(scene.kind).max(*truth.peak.end());
+        let ended_contract = if scene.kind == SceneKind::Midnight { PRODUCTION_UNITS } else { 0 };
+        let in_force = units_in_force(scene.kind) + ended_contract;
+        require(
+            "peak of the engines, against the units in force",
+            *truth.peak.start(),
+            &(0..=in_force),
+        )?;
         require("peak, against the units in force", used.peak, &(0..=in_force))?;
         let peak = with_tolerance(&truth.peak);
         require("peak", used.peak, &if is_known { peak } else { 0..=*peak.end() })?;
@@ -115,11 +121,30 @@ impl Judge<'_> {
         };
         let is_whole = record.callers.recorded_s * 1_000 == span_ms.end - span_ms.start;
         let is_exact = is_whole && uncertain_s == 0;
-        if is_exact {
-            let truth = self.truth.failures_in(span_ms, |call| call.failure == failure);
-            require(name(failure), count, &truth)?;
-        }
+        let truth = self.truth.failures_in(span_ms, |call| call.failure == failure);
+        // A marked count may lack the calls of its unknown seconds, and no others.
+        let span_s = (span_ms.end - span_ms.start) / 1_000;
+        let unknown_s = uncertain_s + span_s.saturating_sub(record.callers.recorded_s);
+        let least =
+            truth.start().saturating_sub(self.most_failures_in(span_ms, unknown_s, failure));
+        require(name(failure), count, &(least..=*truth.end()))?;
         Ok((count, is_exact))
+    }
+
+    /// The most failures that can belong to so many seconds of a span.
+    fn most_failures_in(&self, span_ms: &Range<u64>, seconds: u64, failure: CallFailure) -> u64 {
+        if seconds == 0 {
+            return 0;
+        }
+        let in_second = |from_ms: u64| {
+            *self
+                .truth
+                .failures_in(&(from_ms..from_ms + 1_000), |call| call.failure == failure)
+                .end()
+        };
+        let mut by_second: Vec<u64> = span_ms.clone().step_by(1_000).map(in_second).collect();
+        by_second.sort_unstable();
+        by_second.iter().rev().zip(0..seconds).map(|(failures, _)| failures).sum()
     }
 
     fn check_denials(&self, span_ms: &Range<u64>, failure: CallFailure) -> Finding {

@@ -9,7 +9,12 @@ use leasehold_ledger::time::Timings;
 use crate::clock::{MS, SECOND, TrueTime};
 use crate::fault::{self, SimFault};
 use crate::rng::SeededRng;
-use crate::two_sites::FIRST_TWO_SITE_SEED;
+use crate::tenants::FIRST_TENANT_SEED;
+use crate::two_sites::{FIRST_TWO_SITE_SEED, MAX_WRITE_TIME};
+
+mod dense;
+
+pub use dense::FIRST_DENSE_SEED;
 
 /// How severe the faults of a run are, and which guarantees therefore apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +34,16 @@ pub(crate) enum FaultProfile {
 #[derive(Clone, Debug)]
 pub(crate) struct RunPlan {
     pub(crate) profile: FaultProfile,
+    /// See [`FIRST_DENSE_SEED`].
+    pub(crate) is_dense: bool,
+    /// Whether only a core of the machines is healed in the end.
+    pub(crate) has_lasting_faults: bool,
+    /// Whether the only fault is that one of two equal sites is lost for good.
+    pub(crate) loses_site: bool,
+    /// How many of 1,000 requests go to a random node, as behind a load balancer.
+    pub(crate) roaming_per_mille: u64,
+    /// The longest time of a node's request to the leader, with its commit, while faults last.
+    pub(crate) slowest_operation: TrueTime,
     /// The longest value of each timing in this run. Deadlines of the checks are computed from it.
     pub(crate) timings: Timings,
     /// The timings with which the cluster is bootstrapped. All clocks are within the drift that
@@ -121,6 +136,11 @@ impl RunPlan {
         );
         let mut plan = Self {
             profile,
+            is_dense: false,
+            has_lasting_faults: false,
+            loses_site: false,
+            roaming_per_mille: 0,
+            slowest_operation: 0,
             timings: timing_changes
                 .iter()
                 .fold(initial_timings, |longest, (_, next)| longest.fieldwise_max(*next)),
@@ -149,11 +169,21 @@ impl RunPlan {
             plan.sites = 2;
             plan.machines = if profile == FaultProfile::SingleFault { 3 } else { 2 + rng.index(3) };
         }
+        if seed % FIRST_TENANT_SEED >= FIRST_DENSE_SEED {
+            plan.make_dense(seed, rng);
+        }
+        let writes = if plan.has_unlimited_sets { 2 * MAX_WRITE_TIME } else { 0 };
+        plan.slowest_operation = plan.network.round_trip_time() + writes;
         plan.faults = fault::schedule(&plan, rng);
         for (at, timings) in &plan.timing_changes {
             plan.faults.push((*at, SimFault::ChangeTimings(*timings)));
         }
         plan
+    }
+
+    /// Whether a quorum remains, and a fault begins only when the cluster has recovered from the last.
+    pub(crate) fn has_one_fault_at_a_time(&self) -> bool {
+        self.profile == FaultProfile::SingleFault && !self.loses_site
     }
 
     /// The shortest lease of this run.
@@ -304,7 +334,26 @@ const RETRY_SLACK_MS: u64 = 15_000;
 /// The delay of commits that wait for a distant site or a busy disk.
 const SLOW_COMMITS: DelayRange = DelayRange::new(5 * MS, 200 * MS);
 
+/// The delay of commits if each sync takes a second.
+pub(crate) const SLOW_SYNCS: DelayRange = DelayRange::new(SECOND, 2 * SECOND);
+
 impl NetworkPlan {
+    /// The longest time for a request to the leader, its commit and the answer.
+    pub(crate) fn round_trip_time(&self) -> TrueTime {
+        2 * self.peer_delay.max + self.commit_delay.max + 10 * MS
+    }
+
+    /// Ends the delays that are faults. Returns whether there were any.
+    pub(crate) fn speed_up(&mut self) -> bool {
+        let before = self.round_trip_time();
+        self.peer_delay = DelayRange::new(MS / 2, self.peer_delay.max.min(40 * MS));
+        self.engine_delay = DelayRange::new(MS / 2, self.engine_delay.max.min(20 * MS));
+        if self.commit_delay == SLOW_SYNCS {
+            self.commit_delay = SLOW_COMMITS;
+        }
+        self.round_trip_time() < before
+    }
+
     fn has_slow_commits(&self) -> bool {
         self.commit_delay == SLOW_COMMITS
     }

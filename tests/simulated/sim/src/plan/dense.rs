@@ -1,0 +1,70 @@
+//! Dense seeds have many more calls for their heartbeats, and put everything at its limit.
+
+use leasehold_ledger::time::Timings;
+
+use super::{FaultProfile, RETRY_SLACK_MS, RunPlan, SLOW_SYNCS, random_autonomy_s};
+use crate::clock::MS;
+use crate::rng::SeededRng;
+
+/// The first dense seed of each mode, counted from the mode's first seed. Lower seeds are small runs,
+/// which are quick and easy to read.
+pub const FIRST_DENSE_SEED: u64 = 10_000_000;
+
+impl RunPlan {
+    pub(super) fn make_dense(&mut self, seed: u64, rng: &mut SeededRng) {
+        self.is_dense = true;
+        self.has_extreme_clocks = true;
+        self.engines = 16 + rng.index(17);
+        self.sdk_lines *= 2;
+        self.max_units = rng.between(4, self.engines as u64);
+        self.roaming_per_mille = [0, 50, 300][rng.index(3)];
+        self.repeats_freezes = rng.chance_per_mille(500);
+        self.has_lasting_faults = rng.chance_per_mille(400);
+        match self.profile {
+            FaultProfile::SingleFault => self.vary_single_faults(seed, rng),
+            FaultProfile::Overlapping => self.heal_at = self.heal_at.max(10 * self.lease()),
+            FaultProfile::LongPartitions => {
+                self.targets_autonomy = rng.chance_per_mille(400);
+                self.narrow_margin(rng);
+            }
+        }
+    }
+
+    fn vary_single_faults(&mut self, seed: u64, rng: &mut SeededRng) {
+        if self.has_unlimited_sets && rng.chance_per_mille(500) {
+            self.loses_site = true;
+            self.has_lasting_faults = true;
+            self.machines = [2, 4][rng.index(2)];
+            self.network.loss_per_mille = 0;
+            self.network.late_per_mille = 0;
+            let checkout_ttl_ms = self.initial_timings.checkout_ttl_ms + RETRY_SLACK_MS;
+            self.keep_timings(Timings { checkout_ttl_ms, ..self.initial_timings });
+        } else if !self.has_unlimited_sets && rng.chance_per_mille(300) {
+            // The guarantees state their limit for slow disks at the default timings.
+            self.network.commit_delay = SLOW_SYNCS;
+            self.network.loss_per_mille = 0;
+            self.network.late_per_mille = 0;
+            self.keep_timings(Timings::default());
+            self.autonomy_s = random_autonomy_s(seed, self.timings.lease_ms);
+            self.heal_at = 8 * self.lease();
+            return;
+        }
+        self.heal_at = self.heal_at.max(3 * self.timings.checkout_ttl_ms * MS);
+    }
+
+    /// A wide margin hides a wrong allowance for the drift of clocks.
+    fn narrow_margin(&mut self, rng: &mut SeededRng) {
+        if self.timing_changes.is_empty() && rng.chance_per_mille(500) {
+            self.keep_timings(Timings { margin_ms: 20, ..self.initial_timings });
+        }
+    }
+
+    fn keep_timings(&mut self, timings: Timings) {
+        (self.timings, self.initial_timings) = (timings, timings);
+        self.timing_changes.clear();
+    }
+
+    fn lease(&self) -> u64 {
+        self.timings.lease_ms * MS
+    }
+}
