@@ -33,7 +33,8 @@ struct UseLogState {
     /// still for the same phone call.
     lapsed: BTreeSet<(usize, u64)>,
     calls_started: usize,
-    lost_calls: Vec<FailedCall>,
+    /// Each with its engine.
+    lost_calls: Vec<(usize, FailedCall)>,
     refused_callers: Vec<FailedCall>,
 }
 
@@ -114,6 +115,12 @@ impl UseLog {
     /// Returns each loss that [`UseLog::calls_lost`] counts.
     #[must_use]
     pub fn lost_calls(&self) -> Vec<FailedCall> {
+        self.lock().lost_calls.iter().map(|(_, call)| call.clone()).collect()
+    }
+
+    /// Like [`UseLog::lost_calls`], with the number of each call's engine.
+    #[must_use]
+    pub fn lost_calls_by_engine(&self) -> Vec<(usize, FailedCall)> {
         self.lock().lost_calls.clone()
     }
 
@@ -210,7 +217,7 @@ impl UseLogState {
         let first_line = open.and_then(|open| open.lines.first());
         let feature = first_line.map(|(feature, _)| feature.clone()).unwrap_or_default();
         let from_ms = open.map_or(at_ms, |open| open.until_ms.min(at_ms));
-        self.lost_calls.push(FailedCall { feature, from_ms, until_ms: at_ms });
+        self.lost_calls.push((key.0, FailedCall { feature, from_ms, until_ms: at_ms }));
     }
 
     /// Ends an open use at `at_ms`, or at its deadline if that is earlier.

@@ -4,8 +4,8 @@
 //! units, holds them for a random time, and checks them in. The SDK reports every use to a shared
 //! [`UseLog`], from which tests see whether a call lost its license or units were over-issued.
 
+use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -22,7 +22,8 @@ use crate::certified::vendor_keys;
 #[derive(Debug)]
 pub struct EngineGroup {
     use_log: Arc<UseLog>,
-    next_engine_id: Arc<AtomicUsize>,
+    /// The site of each engine, by its number in the use log.
+    sites: Arc<Mutex<Vec<String>>>,
     errors: CheckoutErrorLog,
     waits: CheckoutWaits,
     stop: watch::Sender<bool>,
@@ -75,7 +76,7 @@ impl EngineGroup {
         let stop = watch::Sender::new(false);
         Self {
             use_log: Arc::default(),
-            next_engine_id: Arc::default(),
+            sites: Arc::default(),
             errors: CheckoutErrorLog::default(),
             waits: CheckoutWaits::default(),
             stop,
@@ -116,7 +117,7 @@ impl EngineGroup {
     pub fn successor_group(&self) -> Self {
         Self {
             use_log: Arc::clone(&self.use_log),
-            next_engine_id: Arc::clone(&self.next_engine_id),
+            sites: Arc::clone(&self.sites),
             errors: self.errors.clone(),
             waits: self.waits.clone(),
             verifies_vendor: self.verifies_vendor,
@@ -141,13 +142,22 @@ impl EngineGroup {
         &self.waits
     }
 
+    /// The numbers that the engines of a site have in the use log.
+    pub(crate) fn engines_at(&self, site: &str) -> BTreeSet<usize> {
+        let sites = self.sites.lock().unwrap_or_else(PoisonError::into_inner);
+        (0..sites.len()).filter(|engine| sites[*engine] == site).collect()
+    }
+
     /// A client whose calls are recorded, for calls that a test makes itself.
     ///
     /// # Panics
     /// If the configuration is wrong.
     #[must_use]
     pub fn client(&self, config: &ClientConfig) -> Client {
-        let observer = self.use_log.observer(self.next_engine_id.fetch_add(1, Ordering::Relaxed));
+        let mut sites = self.sites.lock().unwrap_or_else(PoisonError::into_inner);
+        let observer = self.use_log.observer(sites.len());
+        sites.push(config.site.clone());
+        drop(sites);
         if self.verifies_vendor {
             let keys = vendor_keys();
             return Client::connect_trusting_with(

@@ -30,6 +30,16 @@ impl EngineGroup {
         self.add_phone_lines_at(&sites, Redialing::FirstCaller);
     }
 
+    /// The same for engines that the network can cut off together, as `party`.
+    pub async fn add_phone_lines_as(&mut self, cluster: &mut Cluster, party: u64) {
+        let nodes = [1, 2, 3];
+        let mut sites = Vec::new();
+        for id in nodes {
+            sites.push(cluster.engine_config_for_party(party, &nodes, &format!("site-{id}")).await);
+        }
+        self.add_phone_lines_at(&sites, Redialing::FirstCaller);
+    }
+
     /// `sites` has the configuration of an engine at each site.
     pub(crate) fn add_phone_lines_at(&mut self, sites: &[ClientConfig], redialing: Redialing) {
         for (index, config) in sites.iter().enumerate() {

@@ -240,7 +240,7 @@ fn print_summary(outcome: &ChaosOutcome) {
     }
     println!(
         "{} faults in {} s; {} calls; slowest recovery {:.1} s\nno unit over-issued, no call lost \
-         ({} without a majority for longer than a checkout lives)",
+         ({} whose engines reached no quorum in time)",
         outcome.faults.values().sum::<u64>(),
         outcome.duration.as_secs(),
         outcome.calls,

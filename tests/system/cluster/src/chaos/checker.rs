@@ -2,11 +2,9 @@
 //! clients) record when their calls held which license units.
 //!
 //! Over-issuing, which is more units in use than entitled, always fails the run. A call that loses
-//! its license fails it too, except after a fault that loses calls by design. Such a fault opens a
-//! *loss window* of one checkout TTL, in which lost calls are only counted. The caller checks just
-//! before the fault, and again when the window has ended, so that the window excuses no other loss.
+//! its license fails it too, unless the guarantees exclude it: its engine reached no quorum in time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -14,43 +12,37 @@ use leasehold_clock::Clock;
 use leasehold_local_cluster::use_log::UseLog;
 use leasehold_local_cluster::use_summary::{UseInterval, use_by_feature};
 
-/// Checks the use log repeatedly, and remembers which lost calls it has already seen.
+/// A time in which engines reached no quorum, with the time that they need to renew after it. Licenses
+/// that end later, or belong to other engines, must be renewed.
+#[derive(Clone, Debug)]
+pub(super) struct Outage {
+    pub(super) span_ms: Range<u64>,
+    /// `None`: all engines.
+    pub(super) engines: Option<BTreeSet<usize>>,
+}
+
 #[derive(Debug)]
 pub(super) struct UseChecker {
     /// The entitled units of each feature.
     entitled: BTreeMap<String, u64>,
-    /// The time of the last check, on the engines' clock.
-    last_check_ms: u64,
-    /// The end of the latest loss window.
-    loss_allowed_until_ms: u64,
-    /// The number of lost calls at the last check.
-    calls_lost: usize,
+    outages: Vec<Outage>,
     allowed_losses: usize,
 }
 
 impl UseChecker {
     pub(super) fn new(entitled: &[(&str, u64)]) -> Self {
         let entitled = entitled.iter().map(|(name, units)| ((*name).to_owned(), *units)).collect();
-        Self {
-            entitled,
-            last_check_ms: Clock::Steady.now(),
-            loss_allowed_until_ms: 0,
-            calls_lost: 0,
-            allowed_losses: 0,
-        }
+        Self { entitled, outages: Vec::new(), allowed_losses: 0 }
     }
 
-    /// Opens a loss window. Call this just after a fault that loses calls by design: they lapse
-    /// within `checkout_ttl`.
-    pub(super) fn allow_losses_for(&mut self, checkout_ttl: Duration) {
-        let ttl_ms = u64::try_from(checkout_ttl.as_millis()).unwrap_or(u64::MAX);
-        self.loss_allowed_until_ms = Clock::Steady.now().saturating_add(ttl_ms);
+    pub(super) fn note_outage(&mut self, outage: Outage) {
+        self.outages.push(outage);
     }
 
     /// Checks the use log. `when` names the point of the run in the panic message.
     ///
     /// # Panics
-    /// If more units were in use than entitled, or a call was lost outside of a window.
+    /// If more units were in use than entitled, or a call was lost outside of an outage.
     pub(super) fn check(&mut self, use_log: &UseLog, when: &str) {
         let now_ms = Clock::Steady.now();
         for usage in use_by_feature(&use_log.intervals(), &self.entitled) {
@@ -59,17 +51,24 @@ impl UseChecker {
                 "over-issued, found {when}: {usage:?}; the engines' clock says {now_ms}"
             );
         }
-        let newly_lost = use_log.calls_lost() - self.calls_lost;
-        // The new losses happened after the last check. They are excused if the window was still
-        // open at that check.
-        let is_excused = self.last_check_ms < self.loss_allowed_until_ms;
-        assert!(newly_lost == 0 || is_excused, "{newly_lost} calls were lost, found {when}");
-        self.last_check_ms = now_ms;
-        self.calls_lost += newly_lost;
-        self.allowed_losses += newly_lost;
+        let mut lost = use_log.lost_calls_by_engine();
+        self.allowed_losses = lost.len();
+        lost.retain(|(engine, call)| {
+            !self.outages.iter().any(|Outage { span_ms, engines }| {
+                span_ms.contains(&call.from_ms)
+                    && engines.as_ref().is_none_or(|engines| engines.contains(engine))
+            })
+        });
+        assert!(
+            lost.is_empty(),
+            "{} calls were lost, found {when}: first {:?}; the last outage was {:?}",
+            lost.len(),
+            lost.first(),
+            self.outages.last().map(|outage| &outage.span_ms),
+        );
     }
 
-    /// The number of calls that were lost in windows.
+    /// The number of calls that were lost in outages.
     pub(super) fn allowed_losses(&self) -> usize {
         self.allowed_losses
     }
@@ -101,8 +100,6 @@ mod tests {
 
     use super::*;
 
-    const CHECKOUT_TTL: Duration = Duration::from_secs(3_600);
-
     fn start_call(use_log: &Arc<UseLog>, guard: u64) {
         let at_ms = Clock::Steady.now();
         let valid_until_ms = at_ms + 1_000;
@@ -116,26 +113,31 @@ mod tests {
         use_log.observer(0).on_use(&Use::Lapsed { guard, at_ms: Clock::Steady.now() });
     }
 
-    #[test]
-    fn a_call_that_is_lost_in_a_window_is_counted_and_does_not_fail_the_run() {
+    /// Engine 0 loses a call after this outage was noted.
+    fn check_loss(outage: Outage) -> usize {
         let use_log = Arc::new(UseLog::default());
         let mut checker = UseChecker::new(&[("cpa", 1)]);
-        checker.check(&use_log, "before");
-        checker.allow_losses_for(CHECKOUT_TTL);
+        checker.note_outage(outage);
         lose_call(&use_log, 1);
-        checker.check(&use_log, "in the window");
-        assert_eq!(checker.allowed_losses(), 1);
+        checker.check(&use_log, "after a fault");
+        checker.allowed_losses()
+    }
+
+    #[test]
+    fn a_call_that_is_lost_in_an_outage_is_counted_and_does_not_fail_the_run() {
+        assert_eq!(check_loss(Outage { span_ms: 0..u64::MAX, engines: Some([0].into()) }), 1);
     }
 
     #[test]
     #[should_panic(expected = "1 calls were lost, found after a fault")]
-    fn a_call_that_is_lost_outside_of_a_window_fails_the_run() {
-        let use_log = Arc::new(UseLog::default());
-        let mut checker = UseChecker::new(&[("cpa", 1)]);
-        checker.allow_losses_for(Duration::ZERO);
-        checker.check(&use_log, "when the window has ended");
-        lose_call(&use_log, 1);
-        checker.check(&use_log, "after a fault");
+    fn a_call_that_is_lost_after_an_outage_fails_the_run() {
+        check_loss(Outage { span_ms: 0..Clock::Steady.now(), engines: None });
+    }
+
+    #[test]
+    #[should_panic(expected = "1 calls were lost, found after a fault")]
+    fn an_outage_of_one_site_excuses_no_loss_at_another() {
+        check_loss(Outage { span_ms: 0..u64::MAX, engines: Some([1].into()) });
     }
 
     #[test]
@@ -154,13 +156,13 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "over-issued, found in a window")]
-    fn a_window_does_not_excuse_over_issuing() {
+    #[should_panic(expected = "over-issued, found in an outage")]
+    fn an_outage_does_not_excuse_over_issuing() {
         let use_log = Arc::new(UseLog::default());
         let mut checker = UseChecker::new(&[("cpa", 1)]);
-        checker.allow_losses_for(CHECKOUT_TTL);
+        checker.note_outage(Outage { span_ms: 0..u64::MAX, engines: None });
         start_call(&use_log, 1);
         start_call(&use_log, 2);
-        checker.check(&use_log, "in a window");
+        checker.check(&use_log, "in an outage");
     }
 }

@@ -27,6 +27,8 @@ pub enum ChaosFault {
     /// One node receives nothing from the others.
     NodeInboundCut,
     LeaderCutOff,
+    /// A node and the engines of its site reach only each other.
+    SiteCutOff,
     EnginesCutOff,
     EnginesCutOffOneWay,
     ConnectionsReset,
@@ -56,7 +58,7 @@ impl ChaosFault {
     }
 
     /// Every kind except [`ChaosFault::FailoverWhile`].
-    const NODE_FAULTS: [Self; 28] = [
+    const NODE_FAULTS: [Self; 29] = [
         Self::NodeKilled,
         Self::LeaderKilled,
         Self::AllNodesKilled,
@@ -67,6 +69,7 @@ impl ChaosFault {
         Self::NodeOutboundCut,
         Self::NodeInboundCut,
         Self::LeaderCutOff,
+        Self::SiteCutOff,
         Self::EnginesCutOff,
         Self::EnginesCutOffOneWay,
         Self::ConnectionsReset,
@@ -100,6 +103,7 @@ impl ChaosFault {
             | Self::NodeOutboundCut
             | Self::NodeInboundCut
             | Self::LeaderCutOff
+            | Self::SiteCutOff
             | Self::EnginesCutOff
             | Self::EnginesCutOffOneWay => plan.network_mode != NetworkMode::Direct,
             Self::ConnectionsReset | Self::SlowNetwork => plan.network_mode == NetworkMode::Mesh,
@@ -124,13 +128,6 @@ impl ChaosFault {
         }
     }
 
-    /// Whether the cluster may be without a quorum for so long that running calls lose their
-    /// licenses.
-    #[must_use]
-    pub(super) fn may_lose_calls(self) -> bool {
-        matches!(self, Self::AllNodesKilled | Self::AllNodesPaused)
-    }
-
     /// For how long callers may be denied while units are free.
     #[must_use]
     pub(super) fn denial_bound(self) -> DenialBound {
@@ -151,6 +148,7 @@ impl ChaosFault {
             | Self::NodeOutboundCut
             | Self::NodeInboundCut
             | Self::LeaderCutOff
+            | Self::SiteCutOff
             | Self::EnginesCutOff
             | Self::EnginesCutOffOneWay
             | Self::ConnectionsReset
@@ -193,6 +191,7 @@ impl ChaosFault {
             | Self::NodeOutboundCut
             | Self::NodeInboundCut
             | Self::LeaderCutOff
+            | Self::SiteCutOff
             | Self::EnginesCutOff
             | Self::EnginesCutOffOneWay
             | Self::ConnectionsReset
@@ -223,6 +222,7 @@ impl fmt::Display for ChaosFault {
             Self::NodeOutboundCut => "partition, one way: a node is not heard",
             Self::NodeInboundCut => "partition, one way: a node hears nobody",
             Self::LeaderCutOff => "leader cut off",
+            Self::SiteCutOff => "site cut off with its engines",
             Self::EnginesCutOff => "engines cut off from a node",
             Self::EnginesCutOffOneWay => "engines cut off from a node, one way",
             Self::ConnectionsReset => "all connections reset",

@@ -90,7 +90,7 @@ pub struct ChaosOutcome {
     /// How often the run injected each fault.
     pub faults: BTreeMap<ChaosFault, u64>,
     pub calls: usize,
-    /// Calls that were lost by design: there was no quorum for longer than a checkout lives.
+    /// Calls that were lost because their engines reached no quorum in time.
     pub allowed_losses: usize,
     /// Callers who were denied while a unit was free. Each retry counts.
     pub needless_denials: usize,
@@ -254,12 +254,6 @@ impl ChaosRun {
         self.idle_and_check_standby(pause).await;
         let fault = self.pick_fault();
         let fault_name = format!("fault {number}, {fault}");
-        if fault.may_lose_calls() {
-            // Lets the calls that the previous fault has lost lapse, and checks for them first.
-            // Otherwise this fault's loss window would excuse them.
-            sleep_checkout_ttl(&self.cluster.settings).await;
-            self.check_safety(&format!("before {fault_name}"));
-        }
         let bound = fault.denial_bound();
         // The longer excuses of the faults before and after this one must not cover it.
         let is_judged_alone =
@@ -268,7 +262,7 @@ impl ChaosRun {
             self.denial_judge.wait_out_excuses().await;
         }
         let from_ms = Clock::Steady.now();
-        let must_keep_all_calls = self.inject(fault).await;
+        self.inject(fault).await;
         self.denial_judge.note_fault_since(from_ms, bound);
         *self.outcome.faults.entry(fault).or_default() += 1;
         let recovery_time = self.wait_for_recovery(&fault_name).await;
@@ -281,12 +275,8 @@ impl ChaosRun {
         ));
         self.count_metrics().await;
         self.count_events().await;
-        if must_keep_all_calls {
-            self.check_safety(&format!("after {fault_name}"));
-        } else {
-            self.wait_out_loss_window(&fault_name).await;
-        }
-        if is_judged_alone && must_keep_all_calls {
+        self.check_safety(&format!("after {fault_name}"));
+        if is_judged_alone {
             sleep_checkout_ttl(&self.cluster.settings).await;
         }
         let denials = denials_by_load(self.load.use_log(), from_ms..);
@@ -303,16 +293,7 @@ impl ChaosRun {
         }
     }
 
-    /// Follows a fault that loses calls by design: for one checkout TTL, calls may lapse.
-    async fn wait_out_loss_window(&mut self, fault_name: &str) {
-        let settings = self.cluster.settings;
-        self.checker.allow_losses_for(Duration::from_millis(settings.timings.checkout_ttl_ms));
-        self.check_safety(&format!("after {fault_name}"));
-        sleep_checkout_ttl(&settings).await;
-        self.check_safety(&format!("a lifetime after {fault_name}"));
-    }
-
-    /// Panics if units were over-issued, or a call was lost outside a loss window.
+    /// Panics if units were over-issued, or a call was lost although its engine reached a quorum.
     fn check_safety(&mut self, when: &str) {
         self.checker.check(self.load.use_log(), when);
     }

@@ -6,8 +6,13 @@
 
 use std::time::Duration;
 
+use leasehold_clock::Clock;
+
 use super::ChaosRun;
+use super::checker::Outage;
 use super::load::engine_party_at;
+use super::processes::RECLAIM_MARGIN_MS;
+use crate::wait::sleep_for;
 
 /// Round trips between sites: from a metropolitan area to two continents.
 const ROUND_TRIP_RANGE_MS: (u64, u64) = (10, 80);
@@ -32,7 +37,32 @@ impl ChaosRun {
                 CutDirection::Inbound => self.cluster.cut_one_way(*peer, node),
             }
         }
-        self.wait_then_heal().await;
+        self.sleep_random(500, self.longest_partition_ms()).await;
+        self.cluster.heal();
+    }
+
+    /// Cuts a node and the engines of its site off from all others, until the cluster has granted its
+    /// units again. If the node kept granting, its engines would use them, too.
+    pub(super) async fn cut_off_site(&mut self) {
+        let from_ms = Clock::Steady.now();
+        let node = self.pick_member();
+        for other in self.members.iter().filter(|id| **id != node) {
+            self.cluster.cut_both_ways(node, *other);
+            self.cluster.cut_both_ways(engine_party_at(node), *other);
+            self.cluster.cut_both_ways(engine_party_at(*other), node);
+        }
+        sleep_for(Duration::from_millis(self.longest_partition_ms())).await;
+        self.cluster.heal();
+        self.checker.note_outage(Outage {
+            span_ms: from_ms..Clock::Steady.now() + RECLAIM_MARGIN_MS,
+            engines: Some(self.load.engines().engines_at(&format!("site-{node}"))),
+        });
+    }
+
+    /// An election and a lease, the freeze of the node's units, and time for other calls to take them.
+    fn longest_partition_ms(&self) -> u64 {
+        let timings = self.cluster.settings.timings;
+        3 * timings.lease_ms + timings.unfreeze_after_ms()
     }
 
     /// Cuts a follower off from the engines of its site for a while.

@@ -4,8 +4,9 @@
 //! Each method also undoes its fault before it returns. The caller then waits for the cluster to
 //! recover, and checks that no call (a phone call that holds a license) was lost.
 
-use std::time::{Duration, Instant};
+use leasehold_clock::Clock;
 
+use super::checker::Outage;
 use super::network::CutDirection;
 use super::{ChaosFault, ChaosRun};
 
@@ -13,9 +14,7 @@ use super::{ChaosFault, ChaosRun};
 const MAX_DOWNTIME_MS: u64 = 6_000;
 
 impl ChaosRun {
-    /// Injects `fault`. Returns whether the design guarantees that no call is lost. That is `false`
-    /// only if all nodes were down for too long.
-    pub(super) async fn inject(&mut self, fault: ChaosFault) -> bool {
+    pub(super) async fn inject(&mut self, fault: ChaosFault) {
         match fault {
             ChaosFault::NodeKilled => {
                 let id = self.pick_follower().await;
@@ -25,7 +24,7 @@ impl ChaosRun {
                 let id = self.leader().await;
                 self.kill_and_restart(id).await;
             }
-            ChaosFault::AllNodesKilled => return self.kill_and_restart_all().await,
+            ChaosFault::AllNodesKilled => self.kill_and_restart_all().await,
             ChaosFault::NodePaused => {
                 let id = self.pick_follower().await;
                 self.pause_and_resume(id).await;
@@ -34,10 +33,7 @@ impl ChaosRun {
                 let id = self.leader().await;
                 self.pause_and_resume(id).await;
             }
-            ChaosFault::AllNodesPaused => {
-                self.pause_and_resume_all().await;
-                return false;
-            }
+            ChaosFault::AllNodesPaused => self.pause_and_resume_all().await,
             ChaosFault::NodeCutOff => {
                 let id = self.pick_follower().await;
                 self.cut_off(id, CutDirection::Both).await;
@@ -46,6 +42,7 @@ impl ChaosRun {
                 let id = self.leader().await;
                 self.cut_off(id, CutDirection::Both).await;
             }
+            ChaosFault::SiteCutOff => self.cut_off_site().await,
             // A cut in one direction may hit any member, also the leader.
             ChaosFault::NodeOutboundCut => {
                 let id = self.pick_member();
@@ -81,7 +78,6 @@ impl ChaosRun {
             }
             ChaosFault::FailoverWhile(dependency_fault) => self.fail_over(dependency_fault).await,
         }
-        true
     }
 
     async fn pick_follower(&mut self) -> u64 {
@@ -95,14 +91,8 @@ impl ChaosRun {
         self.cluster.start_node(id);
     }
 
-    /// Kills all nodes, and starts them again. Returns whether they were back in time to save all
-    /// calls.
-    ///
-    /// Engines renew after a third of the checkout TTL, so each call survives an outage of the
-    /// other two thirds. With a TTL of 8 s, the nodes have 5.3 s minus [`RECLAIM_MARGIN`], or 3.3
-    /// s.
-    async fn kill_and_restart_all(&mut self) -> bool {
-        let started_at = Instant::now();
+    async fn kill_and_restart_all(&mut self) {
+        let from_ms = Clock::Steady.now();
         let members = self.members.clone();
         for id in &members {
             self.cluster.kill_9(*id);
@@ -113,10 +103,14 @@ impl ChaosRun {
         for id in &members {
             self.cluster.wait_until_ready(*id).await;
         }
-        let timings = self.cluster.settings.timings;
-        let max_survivable_outage =
-            Duration::from_millis(timings.checkout_ttl_ms * 2 / 3) - RECLAIM_MARGIN;
-        started_at.elapsed() <= max_survivable_outage
+        let ttl_ms = self.cluster.settings.timings.checkout_ttl_ms;
+        let mut until_ms = Clock::Steady.now() + RECLAIM_MARGIN_MS;
+        // Engines renew after a third of the TTL. A machine that starts its nodes too slowly for the
+        // other two thirds is overloaded, which the guarantees exclude.
+        if !self.plan.judges_denials && until_ms > from_ms + ttl_ms * 2 / 3 {
+            until_ms += ttl_ms;
+        }
+        self.checker.note_outage(Outage { span_ms: from_ms..until_ms, engines: None });
     }
 
     /// Pauses node `id` for longer than its lease.
@@ -127,9 +121,9 @@ impl ChaosRun {
         self.cluster.process(id).resume();
     }
 
-    /// Pauses all nodes for longer than their leases. With short timings, that leaves a call less than
-    /// [`RECLAIM_MARGIN`] for its renewal, so calls may be lost.
+    /// Pauses all nodes for longer than their leases.
     async fn pause_and_resume_all(&mut self) {
+        let from_ms = Clock::Steady.now();
         let lease_ms = self.cluster.settings.timings.lease_ms;
         for id in &self.members {
             self.cluster.process(*id).pause();
@@ -138,6 +132,8 @@ impl ChaosRun {
         for id in &self.members {
             self.cluster.process(*id).resume();
         }
+        let span_ms = from_ms..Clock::Steady.now() + RECLAIM_MARGIN_MS;
+        self.checker.note_outage(Outage { span_ms, engines: None });
     }
 
     async fn rolling_restart(&mut self) {
@@ -149,5 +145,5 @@ impl ChaosRun {
     }
 }
 
-/// How long an engine may take to find a restarted node, and to reclaim its checkout there.
-const RECLAIM_MARGIN: Duration = Duration::from_secs(2);
+/// How long an engine may take to find a node that is back, and to reclaim its checkout there.
+pub(super) const RECLAIM_MARGIN_MS: u64 = 2_000;

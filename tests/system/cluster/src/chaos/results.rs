@@ -75,7 +75,7 @@ impl ChaosOutcome {
                 millis(self.max_checkout_wait),
             ),
             ("ms for the slowest recovery".to_owned(), millis(self.slowest_recovery)),
-            ("calls lost that the design does not protect".to_owned(), self.allowed_losses as u64),
+            ("calls lost whose engines reached no quorum".to_owned(), self.allowed_losses as u64),
             ("callers denied needlessly".to_owned(), self.needless_denials as u64),
             ("rows of history judged".to_owned(), rows(|verdict| verdict.rows)),
             ("rows with fully known use".to_owned(), rows(|verdict| verdict.known_rows)),

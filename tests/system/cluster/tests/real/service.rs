@@ -22,6 +22,7 @@ use leasehold_local_cluster::use_log::UseLog;
 use crate::node_ids::next_node;
 
 const NODES: [u64; 3] = [1, 2, 3];
+const ENGINE_PARTY: u64 = 1_000;
 /// All lines begin together. After this time, their calls end at a steady rate.
 const WARM_UP: Duration = Duration::from_secs(20);
 /// A lease and a checkout's lifetime: for so long, a crash may keep units frozen.
@@ -159,6 +160,40 @@ async fn syncs_of_two_seconds_lose_no_call() {
     assert_eq!(row.calls_lost, 0, "{row}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes 100 seconds: make slow T=service"]
+async fn syncs_of_one_second_lose_no_call_at_70_percent_if_the_leader_stays_dead() {
+    let mut scene = ServiceScene::start(NetworkMode::Direct).await;
+    let leader = scene.cluster.leader(1).await;
+    scene.delay_all_syncs(Duration::from_secs(1));
+    scene.cluster.kill_9(leader);
+    sleep_for(SLOW_DISK_TIME).await;
+    scene.delay_all_syncs(Duration::ZERO);
+    let row = scene.measure("syncs take 1 s, and the leader is dead").await;
+    assert_eq!(row.lost_by_load[0], 0, "{row}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes 100 seconds: make slow T=service"]
+async fn syncs_of_one_second_lose_no_call_that_moves() {
+    let settings =
+        ClusterSettings { network_mode: NetworkMode::Mesh, ..ClusterSettings::standard() };
+    let mut cluster = Cluster::prepare(settings);
+    cluster.preload_sync_delays();
+    cluster.form(3, &LINE_UNITS).await;
+    let mut engines = EngineGroup::new();
+    engines.add_phone_lines_as(&mut cluster, ENGINE_PARTY).await;
+    let mut scene = ServiceScene::wait_for_calls(cluster, engines).await;
+    let follower = next_node(scene.cluster.leader(1).await);
+    scene.delay_all_syncs(Duration::from_secs(1));
+    scene.cluster.cut_both_ways(ENGINE_PARTY, follower);
+    sleep_for(SLOW_DISK_TIME).await;
+    scene.cluster.heal();
+    scene.delay_all_syncs(Duration::ZERO);
+    let row = scene.measure("syncs take 1 s, and no engine reaches one node").await;
+    assert_eq!(row.calls_lost, 0, "{row}");
+}
+
 /// Nodes that stop together may have no quorum to list their calls, so this is like three crashes.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes 100 seconds: make slow T=service"]
@@ -210,6 +245,10 @@ impl ServiceScene {
 
     async fn warm_up(mut cluster: Cluster, mut engines: EngineGroup) -> Self {
         engines.add_phone_lines(&mut cluster);
+        Self::wait_for_calls(cluster, engines).await
+    }
+
+    async fn wait_for_calls(cluster: Cluster, engines: EngineGroup) -> Self {
         wait_for_running_calls(engines.use_log(), LINE_COUNT * 9 / 10, AFTERMATH).await;
         sleep_for(WARM_UP).await;
         Self { cluster, engines, fault_from_ms: Clock::Steady.now() }
@@ -256,6 +295,8 @@ impl ServiceScene {
 struct ServiceRow {
     fault: &'static str,
     calls_lost: usize,
+    /// At 70, 90 and 100 %.
+    lost_by_load: [usize; 3],
     /// From the start of the fault until service is normal.
     callers: DenialsByLoad,
     /// The same until the end of the fault, so that one late denial does not dilute the share.
@@ -271,6 +312,9 @@ impl ServiceRow {
         Self {
             fault,
             calls_lost: use_log.calls_lost(),
+            lost_by_load: LINE_UNITS.map(|(feature, _)| {
+                use_log.lost_calls().iter().filter(|call| call.feature == feature).count()
+            }),
             callers: denials_by_load(use_log, fault_ms.start..=normal_ms),
             callers_during_fault: denials_by_load(use_log, fault_ms.start..=fault_ms.end),
             normal_after_ms: normal_ms - fault_ms.end,
@@ -296,9 +340,9 @@ impl fmt::Display for ServiceRow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "| {} | {} calls lost | {} | normal after {:.1} s |",
+            "| {} | {:?} calls lost | {} | normal after {:.1} s |",
             self.fault,
-            self.calls_lost,
+            self.lost_by_load,
             self.callers,
             Duration::from_millis(self.normal_after_ms).as_secs_f64(),
         )
