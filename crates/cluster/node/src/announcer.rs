@@ -10,6 +10,9 @@ use leasehold_ledger::command::{Announcement, Command, CommandOutcome, CommandRe
 
 use crate::actors::node_context::NodeContext;
 
+/// From this format level on, an announcement may report a stale start flag.
+const STALE_FLAG_LEVEL: Level = Level(2);
+
 /// The time between two attempts to announce. The first attempts may fail, because a node that
 /// starts needs some seconds to find the leader, and a new node is not a member yet.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -55,7 +58,7 @@ impl Announcer {
         // A stale start flag is a `--moved` or `--restored` that is still on the command line,
         // although an earlier start has applied it. Below format level 2, the ledger refuses an
         // announcement that reports such a flag, so it is left out.
-        announcement.has_stale_start_flag &= level >= Level(2);
+        announcement.has_stale_start_flag &= level >= STALE_FLAG_LEVEL;
         let outcomes = self.context.propose(vec![Command::Announce { node, announcement }]).await;
         match outcomes.as_deref() {
             Ok([CommandOutcome::Refused(refusal @ CommandRefusal::TooOld { .. })]) => {

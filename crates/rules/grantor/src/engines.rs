@@ -87,7 +87,7 @@ impl Grantor {
         name: Option<&str>,
         sdk_version: &str,
     ) -> EngineSlot {
-        let table = &mut self.engines;
+        let table = &mut self.observed.engines;
         let is_crowded = table.slots.len() >= MAX_ENGINES && !table.slots.contains_key(&key);
         let key = if is_crowded { EngineKey { instance: None, ..key } } else { key };
         if let Some(slot) = table.slots.get(&key).copied() {
@@ -108,7 +108,7 @@ impl Grantor {
     /// Records the site that an engine states. Pass only sites of the cluster, because each one
     /// makes the heartbeats larger.
     pub fn set_engine_site(&mut self, slot: EngineSlot, site: &SiteName) {
-        let guest_sites = &mut self.engines.guest_sites;
+        let guest_sites = &mut self.observed.engines.guest_sites;
         if *site == self.config.site {
             guest_sites.remove(&slot);
         } else if guest_sites.get(&slot) != Some(site) {
@@ -119,7 +119,7 @@ impl Grantor {
     /// The running checkouts of engines at other sites, by site.
     pub(crate) fn guest_checkouts(&self) -> BTreeMap<SiteName, u64> {
         let mut by_site: BTreeMap<&SiteName, u64> = BTreeMap::new();
-        for (slot, site) in &self.engines.guest_sites {
+        for (slot, site) in &self.observed.engines.guest_sites {
             *by_site.entry(site).or_default() += self.checkouts.running_count_of(*slot);
         }
         let with_checkouts = by_site.into_iter().filter(|(_, count)| *count > 0);
@@ -128,15 +128,15 @@ impl Grantor {
 
     #[must_use]
     pub fn engine(&self, slot: EngineSlot) -> Option<&EngineProcess> {
-        self.engines.get(slot)
+        self.observed.engines.get(slot)
     }
 
     /// Frees some slots that nothing refers to. Call this about twice a second.
     pub fn forget_idle_engines(&mut self, now: Moment) {
         // The expiry check of a checkout touches its engine once in each lifetime.
         let max_idle_ms = 2 * self.catalog.promised().checkout_ttl_ms + WAIT_MS_MAX;
-        self.engines.sweep(now, max_idle_ms);
-        self.recent_requests.expire_undeclared(now);
+        self.observed.engines.sweep(now, max_idle_ms);
+        self.tenants.recent_requests.expire_undeclared(now);
     }
 }
 

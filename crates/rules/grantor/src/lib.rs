@@ -16,13 +16,16 @@
 //! never units that it expects to get. No checkout goes to disk: after a restart, it learns of
 //! running checkouts when engines present their receipts again.
 //!
+//! `docs/internals/life-of-a-call.md` explains the five ways in which a running call gets units.
+//!
 //! | module | decides |
 //! |---|---|
-//! | `calls::engine_requests` | how a checkout request or a renewal is answered |
+//! | `calls::engine_requests` | how a checkout request is answered |
+//! | `calls::{states, renewals}` | which states a call has here, and how its renewal is answered |
 //! | `calls::check_in` | how a check-in ends a checkout |
 //! | `calls::granting` | who gets which units, and when a checkout ends |
 //! | `calls::pool_switch` | when a running checkout changes to another license set |
-//! | `calls::{incoming_moves, checkout_moves}` | how a checkout of another node continues here |
+//! | `calls::{incoming_moves, checkout_moves, slow_moves}` | how a checkout of another node continues here |
 //! | `calls::substitution` | how such a checkout gets free units if its own are unavailable |
 //! | `calls::claims` | when the end of another node's call frees its units at once |
 //! | `calls::hand_over` | which checkouts leave for other nodes |
@@ -39,6 +42,7 @@
 //! | `units::{operations, operation_queue}` | what to request from the allocator |
 //! | `tenants` | whose call it is; caps, reservations and evictions |
 //! | `unlimited` | what is granted without any leader, and after a restart |
+//! | `timers` | when the grantor needs a tick |
 //! | `metering` | what usage is counted, and which check-ins are duplicates |
 //!
 //! Methods take the current time and queue [`GrantorEffect`]s, which the caller collects with
@@ -53,6 +57,7 @@ mod invariant;
 mod lease;
 pub mod message;
 mod metering;
+mod observations;
 mod observer;
 mod queue;
 pub mod receipt;
@@ -61,47 +66,38 @@ mod status;
 mod tenants;
 #[cfg(test)]
 mod tests;
+mod timers;
 mod units;
 mod unlimited;
 
 use std::collections::VecDeque;
 
-use calls::check_in::{CheckinLog, ForwardCheckinOutcome};
+use calls::check_in::ForwardCheckinOutcome;
 use calls::checkout_moves::CheckoutMoves;
 use calls::checkout_table::{CheckoutOrigin, CheckoutTable};
 use calls::hand_over::OutgoingMoves;
 use calls::merging::MergeSchedule;
-use calls::stale_copies::StaleCopies;
-use engines::EngineTable;
 use lease::catalog::CatalogCache;
 use lease::renewal::LeaseRenewer;
 use lease::wall_clock::ClockJumpDetector;
-use leasehold_ledger::Catalog;
 use leasehold_ledger::id::{CheckoutId, NodeId, SiteName};
 use leasehold_ledger::time::{Moment, Now};
-use leasehold_ledger::usage::peaks::PeakTracker;
-use leasehold_messages::activity::RecentCalls;
+use leasehold_ledger::{Catalog, Level, SupportedLevels};
 use leasehold_messages::{
     Denial, DenialKind, PeerRequest, PeerRequestKey, PeerResponse, ResponseTicket,
 };
 use message::{GrantorEffect, GrantorResponse};
-use metering::{CheckinDeduplicator, UsageMeter};
+use metering::Billing;
+use observations::Observations;
 use queue::lapsed_calls::LapsedCalls;
 use queue::wait_queue::WaitQueue;
-use tenants::ledger_clock::LedgerClock;
-use tenants::permit_queue::PermitQueue;
-use tenants::permits::PermitAccount;
-use tenants::recent_requests::RecentRequests;
-use tenants::tenant_units::TenantUnits;
+use tenants::TenantState;
 use units::headroom::HeadroomState;
 use units::operation_queue::OperationQueue;
 use units::pool_balance::PoolBalances;
+use unlimited::UnlimitedState;
 
-use crate::activity::{ActivityLog, DenialRepeats};
 use crate::receipt::{Receipt, ReceiptKey, ReceiptLines};
-use crate::unlimited::inheritance::Inheritance;
-use crate::unlimited::isolation::AutonomyState;
-use crate::unlimited::record::RecordWriter;
 
 pub use calls::holders::{CheckoutPage, RunningCheckout};
 pub use dry_run::{DryRun, DryRunVerdict, SetDryRun, SetUnavailableReason};
@@ -113,10 +109,6 @@ pub use status::{FeatureCounters, GrantorCounters, GrantorStatus};
 pub use tenants::recent_requests::RecentRequest;
 pub use unlimited::isolation::{Isolation, LocalDecisions};
 pub use unlimited::record::{AutonomyRecord, PlannedStop};
-
-/// How long a peak of units in use is remembered. This is longer than the time between two
-/// heartbeats, and between two published states of the grantor, so neither misses a peak.
-const PEAKS_WINDOW_MS: u64 = 2_000;
 
 /// The node that a grantor belongs to, and its limits.
 #[derive(Clone, Debug)]
@@ -136,46 +128,43 @@ pub struct Grantor {
     config: GrantorConfig,
     /// The cluster's pools, license sets, timings and receipt keys.
     catalog: CatalogCache,
+    /// The ledger's format level is at least this one. Other nodes may lack what later ones add.
+    level: Level,
+
+    /// Whether this node may grant, and until when.
     lease: LeaseRenewer,
-    record: RecordWriter,
-    inheritance: Inheritance,
-    autonomy: AutonomyState,
+    wall_clock: ClockJumpDetector,
+    /// The node is about to stop, and only renews.
+    is_draining: bool,
+
     /// The units that this node holds, and how many of them are in use.
     balances: PoolBalances,
+    /// Which free units to keep for future requests, and which to return.
+    headroom: HeadroomState,
+    /// Operations (batched requests to the allocator), queued and in flight.
+    operations: OperationQueue,
+
+    /// The records of calls. `calls::states` says how they combine with moves.
     checkouts: CheckoutTable,
     /// The checkout table of the previous lease, until [`Grantor::take_discarded`] takes it.
     discarded_checkouts: Option<CheckoutTable>,
-    queue: WaitQueue,
-    lapsed_calls: LapsedCalls,
-    permits: PermitAccount,
-    permit_queue: PermitQueue,
-    /// For operators. Unlike the counts for caps, it has no units that are only held back.
-    tenants_in_use: TenantUnits,
-    ledger_clock: LedgerClock,
-    engines: EngineTable,
-    activity: ActivityLog,
-    recent_calls: RecentCalls,
-    recent_requests: RecentRequests,
-    denial_repeats: DenialRepeats,
-    stale_copies: StaleCopies,
     /// Checkouts that are moving here from other nodes, because their engines have switched nodes.
     moves: CheckoutMoves,
+    /// Checkouts that are leaving, or have left.
     outgoing_moves: OutgoingMoves,
     /// When the units of checkouts that moved here join this node's own allocations.
     merges: MergeSchedule,
-    /// Which free units to keep for future requests, and which to return.
-    headroom: HeadroomState,
-    peaks: PeakTracker,
-    /// Operations (batched requests to the allocator), queued and in flight.
-    operations: OperationQueue,
-    counters: GrantorCounters,
-    checkin_deduplicator: CheckinDeduplicator,
-    checkin_log: CheckinLog,
-    meter: UsageMeter,
-    wall_clock: ClockJumpDetector,
-    is_draining: bool,
-    /// Whether the ledger has reached the format level of claims.
-    has_claims: bool,
+
+    /// New callers and moving calls that wait for units.
+    queue: WaitQueue,
+    /// Calls that an outage has left without a license. They go before new callers.
+    lapsed_calls: LapsedCalls,
+
+    tenants: TenantState,
+    unlimited: UnlimitedState,
+    billing: Billing,
+    observed: Observations,
+    /// What the caller has to do next.
     effects: VecDeque<GrantorEffect>,
 }
 
@@ -185,38 +174,24 @@ impl Grantor {
         Self {
             config,
             catalog: CatalogCache::default(),
+            level: SupportedLevels::THIS_BUILD.lowest,
             lease: LeaseRenewer::default(),
-            record: RecordWriter::default(),
-            inheritance: Inheritance::default(),
-            autonomy: AutonomyState::default(),
+            wall_clock: ClockJumpDetector::default(),
+            is_draining: false,
             balances: PoolBalances::default(),
+            headroom: HeadroomState::default(),
+            operations: OperationQueue::default(),
             checkouts: CheckoutTable::default(),
             discarded_checkouts: None,
-            queue: WaitQueue::default(),
-            lapsed_calls: LapsedCalls::default(),
-            permits: PermitAccount::default(),
-            permit_queue: PermitQueue::default(),
-            tenants_in_use: TenantUnits::default(),
-            ledger_clock: LedgerClock::default(),
-            engines: EngineTable::default(),
-            activity: ActivityLog::default(),
-            recent_calls: RecentCalls::default(),
-            recent_requests: RecentRequests::default(),
-            denial_repeats: DenialRepeats::default(),
-            stale_copies: StaleCopies::default(),
             moves: CheckoutMoves::default(),
             outgoing_moves: OutgoingMoves::default(),
             merges: MergeSchedule::default(),
-            headroom: HeadroomState::default(),
-            peaks: PeakTracker::new(PEAKS_WINDOW_MS),
-            operations: OperationQueue::default(),
-            counters: GrantorCounters::default(),
-            checkin_deduplicator: CheckinDeduplicator::default(),
-            checkin_log: CheckinLog::default(),
-            meter: UsageMeter::default(),
-            wall_clock: ClockJumpDetector::default(),
-            is_draining: false,
-            has_claims: false,
+            queue: WaitQueue::default(),
+            lapsed_calls: LapsedCalls::default(),
+            tenants: TenantState::default(),
+            unlimited: UnlimitedState::default(),
+            billing: Billing::default(),
+            observed: Observations::default(),
             effects: VecDeque::new(),
         }
     }
@@ -244,7 +219,7 @@ impl Grantor {
             return;
         }
         self.register_feature_counters(&catalog);
-        self.meter.assign_to_features(&self.catalog);
+        self.billing.meter.assign_to_features(&self.catalog);
         let had_policy = !self.catalog.policy().is_empty();
         let is_new_policy = catalog.policy.revision() != self.catalog.policy().revision();
         self.catalog.replace(now.steady, catalog, &self.config.site);
@@ -286,26 +261,6 @@ impl Grantor {
         self.on_tick(now);
     }
 
-    /// When to call [`Grantor::on_tick`] next, at the latest.
-    #[must_use]
-    pub fn next_wake(&self) -> Moment {
-        // Only one operation may be in flight, and none before a heartbeat is acknowledged.
-        let may_send = self.operations.is_idle() && self.lease.grant_until().is_some();
-        let operation_at = self.operations.next_wake(may_send && self.queue.len() > 0);
-        let merge_at = if may_send { self.merges.next_wake() } else { None };
-        let return_at = if may_send { self.permits.next_wake() } else { None };
-        let expiry_at = self.checkouts.next_expiry_check();
-        let queue_at = self.queue.next_wake();
-        let permits_at = self.permit_queue.next_wake(may_send);
-        let move_at =
-            self.moves.next_deadline().into_iter().chain(self.outgoing_moves.next_deadline()).min();
-        [operation_at, merge_at, return_at, expiry_at, queue_at, permits_at, move_at]
-            .into_iter()
-            .chain([self.autonomy.next_review_at, self.inheritance.grace_ends_at()])
-            .flatten()
-            .fold(self.lease.next_wake(), Moment::min)
-    }
-
     /// Whether [`Grantor::on_tick`] has checkouts to check for expiry. Each tick checks only a
     /// bounded batch.
     #[must_use]
@@ -319,7 +274,7 @@ impl Grantor {
         self.review_isolation(now);
         self.end_grace_period_if_due(now);
         self.review_local_caps(now.steady);
-        self.peaks.rotate_windows(now.steady);
+        self.observed.peaks.rotate_windows(now.steady);
         self.observe_standing(now);
         self.release_expired_units(now);
         // Units that the steps above released go to waiting requests.
@@ -330,7 +285,7 @@ impl Grantor {
         self.answer_slow_hand_overs(now);
         self.remove_abandoned_substitutes();
         self.open_or_renew_lease(now);
-        if self.permit_queue.needs_serving() {
+        if self.tenants.permit_queue.needs_serving() {
             // The steps above may have freed permits.
             self.serve_queue(now);
         }

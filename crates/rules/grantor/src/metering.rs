@@ -24,6 +24,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use leasehold_ledger::Catalog;
+use leasehold_ledger::Level;
 use leasehold_ledger::id::{CheckoutId, ClientId, FeatureId, PoolId, TenantId};
 use leasehold_ledger::policy::CallTag;
 use leasehold_ledger::time::{Moment, Now};
@@ -32,12 +33,25 @@ use leasehold_messages::{Denial, DenialKind, FeatureUnits};
 use leasehold_types::entitlement::SetKind;
 use leasehold_types::limits::OVERRUN_MS_PER_REPORT_MAX;
 
+use crate::calls::check_in::CheckinLog;
 use crate::calls::checkout_moves::CheckoutMove;
 use crate::lease::catalog::CatalogCache;
 use crate::message::{AttributedUsage, EngineUsage};
 use crate::receipt::{Receipt, ReceiptLine};
 use crate::tenants::reserved_parts::PoolList;
 use crate::{EngineSlot, Grantor};
+
+/// From this format level on, usage has a counter for the denials that a failure has caused.
+const FAILURE_DENIALS_LEVEL: Level = Level(4);
+
+/// What the grantor keeps so that work is billed, and only once.
+#[derive(Debug, Default)]
+pub(crate) struct Billing {
+    pub(crate) meter: UsageMeter,
+    pub(crate) checkin_deduplicator: CheckinDeduplicator,
+    /// The check-ins that the next process must know of.
+    pub(crate) checkin_log: CheckinLog,
+}
 
 /// Usage that the journal has not collected yet. The maps stay small, because the journal collects
 /// several times a second.
@@ -77,28 +91,28 @@ impl UsageMeter {
 impl Grantor {
     /// Returns what was counted since the last call.
     pub fn take_usage(&mut self) -> MeteredUsage {
-        self.meter.assign_to_features(&self.catalog);
-        std::mem::take(&mut self.meter.by_feature)
+        self.billing.meter.assign_to_features(&self.catalog);
+        std::mem::take(&mut self.billing.meter.by_feature)
     }
 
     /// Puts back counts from [`Grantor::take_usage`] that did not reach the journal.
     pub fn put_back_usage(&mut self, usage: &MeteredUsage) {
-        self.meter.by_feature.counted.add_all(&usage.counted);
-        self.meter.by_feature.by_tenant.add_all(&usage.by_tenant);
-        self.meter.by_feature.by_set.add_all(&usage.by_set);
+        self.billing.meter.by_feature.counted.add_all(&usage.counted);
+        self.billing.meter.by_feature.by_tenant.add_all(&usage.by_tenant);
+        self.billing.meter.by_feature.by_set.add_all(&usage.by_set);
     }
 
     /// Creates counters for the features of a catalog. Counters last as long as the process. Their
     /// number stays small, because an engine's request can't create one.
     pub(crate) fn register_feature_counters(&mut self, catalog: &Catalog) {
         for pool in catalog.pools.values() {
-            self.counters.features.entry(pool.feature.clone()).or_default();
+            self.observed.counters.features.entry(pool.feature.clone()).or_default();
         }
     }
 
     pub(crate) fn count_request(&mut self, lines: &[FeatureUnits]) {
         for line in lines {
-            if let Some(counters) = self.counters.features.get_mut(&line.feature) {
+            if let Some(counters) = self.observed.counters.features.get_mut(&line.feature) {
                 counters.requested += 1;
             }
         }
@@ -106,7 +120,7 @@ impl Grantor {
 
     pub(crate) fn count_grant(&mut self, tenant: TenantId, lines: &[ReceiptLine]) {
         for pool in self.first_pool_per_feature(lines) {
-            self.meter.count(tenant, pool, UsageCounter::Checkouts, 1);
+            self.billing.meter.count(tenant, pool, UsageCounter::Checkouts, 1);
         }
     }
 
@@ -114,7 +128,7 @@ impl Grantor {
     /// that count.
     pub(crate) fn uncount_grant(&mut self, tenant: TenantId, lines: &[ReceiptLine]) {
         for pool in self.first_pool_per_feature(lines) {
-            if let Some(counts) = self.meter.by_pool.get_mut(&(tenant, pool)) {
+            if let Some(counts) = self.billing.meter.by_pool.get_mut(&(tenant, pool)) {
                 counts.decrement(UsageCounter::Checkouts, 1);
             }
         }
@@ -143,7 +157,8 @@ impl Grantor {
         from: Moment,
         until: Moment,
     ) {
-        let before_move_ms = self.meter.time_before_move.remove(&presented.checkout).unwrap_or(0);
+        let before_move_ms =
+            self.billing.meter.time_before_move.remove(&presented.checkout).unwrap_or(0);
         if !self.is_from_own_lineage(presented) {
             return;
         }
@@ -151,7 +166,7 @@ impl Grantor {
         let used_ms = until.since(from) + before_move_ms;
         for line in lines {
             let unit_ms = line.units.get().saturating_mul(used_ms);
-            self.meter.count(tenant, line.pool, UsageCounter::UnitMilliseconds, unit_ms);
+            self.billing.meter.count(tenant, line.pool, UsageCounter::UnitMilliseconds, unit_ms);
         }
     }
 
@@ -159,7 +174,8 @@ impl Grantor {
     pub(crate) fn note_time_before_move(&mut self, now: Moment, moved: &CheckoutMove) {
         if moved.uncounted_ms > 0 {
             let waited_ms = if moved.has_call_ended { 0 } else { now.since(moved.started_at) };
-            self.meter
+            self.billing
+                .meter
                 .time_before_move
                 .insert(moved.receipt.checkout, moved.uncounted_ms + waited_ms);
         }
@@ -179,14 +195,19 @@ impl Grantor {
                 self.catalog.spec(line.pool).is_some_and(|spec| spec.feature == work.feature)
             };
             let Some(pool) = lines.iter().find(has_feature).map(|line| line.pool) else { continue };
-            self.meter.count(tenant, pool, UsageCounter::Recognitions, work.recognitions);
-            self.meter.count(tenant, pool, UsageCounter::Syntheses, work.syntheses);
-            self.meter.count(tenant, pool, UsageCounter::CpaResults, work.cpa_results);
+            self.billing.meter.count(tenant, pool, UsageCounter::Recognitions, work.recognitions);
+            self.billing.meter.count(tenant, pool, UsageCounter::Syntheses, work.syntheses);
+            self.billing.meter.count(tenant, pool, UsageCounter::CpaResults, work.cpa_results);
         }
         let overrun_ms = usage.overrun_ms.min(OVERRUN_MS_PER_REPORT_MAX);
         self.add_overrun_to_status(now, receipt, lines, overrun_ms);
         for line in lines {
-            self.meter.count(tenant, line.pool, UsageCounter::OverrunMilliseconds, overrun_ms);
+            self.billing.meter.count(
+                tenant,
+                line.pool,
+                UsageCounter::OverrunMilliseconds,
+                overrun_ms,
+            );
         }
     }
 
@@ -208,9 +229,11 @@ impl Grantor {
         {
             return;
         }
-        self.counters.overrun_ms = self.counters.overrun_ms.saturating_add(overrun_ms);
+        self.observed.counters.overrun_ms =
+            self.observed.counters.overrun_ms.saturating_add(overrun_ms);
         for line in lines {
-            let total = self.counters.pool_overrun_ms.entry(line.pool.whole()).or_default();
+            let total =
+                self.observed.counters.pool_overrun_ms.entry(line.pool.whole()).or_default();
             *total = total.saturating_add(overrun_ms);
         }
     }
@@ -293,21 +316,21 @@ impl Grantor {
     /// Counts a denial. Usage is kept separately for production and backup sets, but a request
     /// names only a feature. So all denials are attributed to production sets.
     pub(crate) fn count_denial(&mut self, denial: &Denial) {
-        *self.counters.denied.entry(denial.reason).or_default() += 1;
+        *self.observed.counters.denied.entry(denial.reason).or_default() += 1;
         let Some(feature) = &denial.feature else { return };
-        let Some(counters) = self.counters.features.get_mut(feature) else { return };
+        let Some(counters) = self.observed.counters.features.get_mut(feature) else { return };
         if denial.rule.is_some_and(|rule| !rule.shows_demand()) {
             return;
         }
         counters.denied += 1;
         let counter = if denial.is_by_failure {
             // Older formats lack this counter, and the denial shows no need for more licenses.
-            self.has_claims.then_some(UsageCounter::DeniedByFailure)
+            (self.level >= FAILURE_DENIALS_LEVEL).then_some(UsageCounter::DeniedByFailure)
         } else {
             denial.reason.usage_counter()
         };
         if let Some(counter) = counter {
-            self.meter.by_feature.add(
+            self.billing.meter.by_feature.add(
                 denial.tenant,
                 feature,
                 SetKind::Production,
@@ -340,7 +363,7 @@ impl Grantor {
         let retry_window_ms = self.catalog.timings().checkout_ttl_ms.max(CHECKIN_RETRY_WINDOW_MS);
         // Remember the check-in for twice as long as engines retry it.
         let forget_at = now.steady + retry_window_ms.saturating_mul(2);
-        if !self.checkin_deduplicator.record_if_first(
+        if !self.billing.checkin_deduplicator.record_if_first(
             now.steady,
             forget_at,
             receipt.checkout,

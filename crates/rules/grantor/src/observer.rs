@@ -9,6 +9,7 @@ use core::net::IpAddr;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use leasehold_ledger::Level;
 use leasehold_ledger::id::{CheckoutId, FeatureId, NodeId, ProcessId, RequestId, TenantId};
 use leasehold_ledger::time::{Moment, Now};
 use leasehold_messages::activity::{
@@ -19,7 +20,8 @@ use leasehold_messages::{Denial, DenialKind, FeatureUnits};
 use leasehold_types::limits::FEATURES_PER_CHECKOUT_MAX;
 
 use crate::activity::Repeat;
-use crate::calls::checkout_table::{CheckoutOrigin, CheckoutState, CheckoutUsage};
+use crate::calls::checkout_table::CheckoutOrigin;
+use crate::calls::states::{CheckoutState, CheckoutUsage};
 use crate::lease::granting_right::GrantingRight;
 use crate::receipt::{Receipt, ReceiptLine, ReceiptLines};
 use crate::{Bearer, EngineSlot, Grantor};
@@ -44,6 +46,9 @@ pub enum ReportedFailure {
     Omitted,
 }
 
+/// From this format level on, the activity log has planned stops and check-ins.
+const CALL_ENDS_LEVEL: Level = Level(4);
+
 impl Grantor {
     /// Answers the leader's poll.
     pub fn read_activity(
@@ -53,11 +58,14 @@ impl Grantor {
         mut request: ActivityRequest,
     ) -> ActivityPage {
         self.doubt_abandoned_calls(now.steady, &request.verdicts);
-        request.verdicts.drain(..).for_each(|call| self.recent_calls.add_verdict(call));
+        request.verdicts.drain(..).for_each(|call| self.observed.recent_calls.add_verdict(call));
         request.stale_copies.iter().for_each(|copy| self.mark_stale_copy(now.steady, *copy));
         self.observe_standing(now);
-        let served_before_restart = self.autonomy.served_before_restart.clone();
-        ActivityPage { served_before_restart, ..self.activity.read(now.steady, process, &request) }
+        let served_before_restart = self.unlimited.autonomy.served_before_restart.clone();
+        ActivityPage {
+            served_before_restart,
+            ..self.observed.activity.read(now.steady, process, &request)
+        }
     }
 
     /// An engine without the SDK reports no failures. If it still runs while one of its checkouts expires at any
@@ -72,6 +80,7 @@ impl Grantor {
         let alive_within_ms = self.catalog.timings().checkout_ttl_ms / 2;
         if !abandoned.is_empty()
             && self
+                .observed
                 .engines
                 .plain_addresses(now, alive_within_ms)
                 .any(|address| abandoned.contains(&address))
@@ -82,14 +91,14 @@ impl Grantor {
 
     fn mark_counts_uncertain(&mut self, now: Moment) {
         for failure in [CallFailure::Denied, CallFailure::LostLicense] {
-            self.activity.push(now, Activity::Uncertain(failure));
+            self.observed.activity.push(now, Activity::Uncertain(failure));
         }
     }
 
     /// The last denied callers and lost calls that this node knows of.
     #[must_use]
     pub fn recent_calls(&self) -> Vec<Arc<CallRecord>> {
-        self.recent_calls.iter().cloned().collect()
+        self.observed.recent_calls.iter().cloned().collect()
     }
 
     pub fn record_failure(&mut self, now: Now, engine: EngineSlot, failure: ReportedFailure) {
@@ -98,8 +107,11 @@ impl Grantor {
                 let call = self.new_call(now, CallFailure::Denied, request.into(), engine, lines);
                 let unix_ms = call.unix_ms.saturating_sub_unsigned(age_ms);
                 // A report names no tenant and no rule, but its denial does.
-                let denied =
-                    self.recent_calls.get(call.failure, call.key).map_or(&call, Arc::as_ref);
+                let denied = self
+                    .observed
+                    .recent_calls
+                    .get(call.failure, call.key)
+                    .map_or(&call, Arc::as_ref);
                 let CallRecord { tenant, rule, is_below_limit, .. } = *denied;
                 let call = CallRecord {
                     reason,
@@ -113,7 +125,8 @@ impl Grantor {
                 self.log_failure(now, call, Evidence::Reported { age_ms });
             }
             ReportedFailure::Lapsed { receipt, replacement, reason, age_ms } => {
-                self.activity
+                self.observed
+                    .activity
                     .push(now.steady, Activity::Replacement { request: replacement.into() });
                 // Any client may name any receipt here, because that changes no checkout.
                 let Ok(receipt) = self.catalog.receipt_keys.open(&receipt) else { return };
@@ -148,13 +161,14 @@ impl Grantor {
             is_leased: right == GrantingRight::Leased,
         };
         let expires_at = now.steady + self.catalog.timings().heartbeat_ms + MAX_TICK_DELAY_MS;
-        self.activity.confirm_standing(now.steady, standing, expires_at);
+        self.observed.activity.confirm_standing(now.steady, standing, expires_at);
     }
 
     /// Tells the leader which calls outlive this process, so that its numbers stay exact.
     pub(crate) fn observe_stop(&mut self, now: Now) {
         let is_leased = self.granting_right(now) == GrantingRight::Leased;
-        let Some(epoch) = self.lease.epoch().filter(|_| is_leased && self.has_claims) else {
+        let Some(epoch) = self.lease.epoch().filter(|_| is_leased && self.level >= CALL_ENDS_LEVEL)
+        else {
             return;
         };
         let in_use = self.checkouts.iter().filter(|checkout| checkout.usage.is_in_use());
@@ -169,7 +183,7 @@ impl Grantor {
             left_ms: checkout.in_use_until().since(now.steady),
         });
         let calls = Some(Vec::from_iter(calls)).filter(|calls| calls.len() <= MAX_LEFT_CALLS);
-        self.activity.record_stop(now.steady, epoch, calls);
+        self.observed.activity.record_stop(now.steady, epoch, calls);
     }
 
     /// Logs a check-in if it concerns what other nodes count. `from` has issued the receipt.
@@ -178,8 +192,8 @@ impl Grantor {
             let has_waited = checkout.ttl_ms < self.catalog.ttl_ms();
             has_waited && now.since(checkout.issued_at) <= SURPLUS_GRANT_MS
         });
-        if is_news && self.has_claims {
-            self.activity.push(now, Activity::CheckedIn { checkout: id, from });
+        if is_news && self.level >= CALL_ENDS_LEVEL {
+            self.observed.activity.push(now, Activity::CheckedIn { checkout: id, from });
         }
     }
 
@@ -188,13 +202,16 @@ impl Grantor {
     pub(crate) fn observe_takeover(&mut self, now: Moment, checkout: CheckoutId) {
         let Some(moved) = self.moves.get(checkout) else { return };
         let from = moved.receipt.node;
-        self.activity.push(now, Activity::TakenOver { checkout, from });
+        self.observed.activity.push(now, Activity::TakenOver { checkout, from });
         if !self.catalog.directory.has_burst_sets() {
             return;
         }
         let renewed_ago_ms = now.since(moved.started_at) + moved.age_ms;
-        let call_age_ms =
-            self.ledger_clock.read(now).and_then(|clock_ms| moved.receipt.tag.age_ms(clock_ms));
+        let call_age_ms = self
+            .tenants
+            .ledger_clock
+            .read(now)
+            .and_then(|clock_ms| moved.receipt.tag.age_ms(clock_ms));
         let call = MovedCall {
             key: checkout.into(),
             from,
@@ -212,23 +229,23 @@ impl Grantor {
                 now.since(moved.started_at)
             },
         };
-        self.activity.push(now, Activity::RanElsewhere(Box::new(call)));
+        self.observed.activity.push(now, Activity::RanElsewhere(Box::new(call)));
     }
 
     pub(crate) fn add_in_use(&mut self, now: Moment, tenant: TenantId, lines: &[ReceiptLine]) {
-        self.tenants_in_use.add(tenant, lines);
+        self.tenants.in_use.add(tenant, lines);
         for line in lines {
             let add = |units: u64| units.saturating_add(line.units.get());
-            let in_use = self.activity.change_in_use(now, line.pool.whole(), add);
-            self.peaks.record(now, line.pool.whole(), in_use);
+            let in_use = self.observed.activity.change_in_use(now, line.pool.whole(), add);
+            self.observed.peaks.record(now, line.pool.whole(), in_use);
         }
     }
 
     pub(crate) fn subtract_in_use(&mut self, now: Moment, tenant: TenantId, lines: &[ReceiptLine]) {
-        self.tenants_in_use.subtract(tenant, lines);
+        self.tenants.in_use.subtract(tenant, lines);
         for line in lines {
             let subtract = |units: u64| units.saturating_sub(line.units.get());
-            self.activity.change_in_use(now, line.pool.whole(), subtract);
+            self.observed.activity.change_in_use(now, line.pool.whole(), subtract);
         }
     }
 
@@ -250,7 +267,7 @@ impl Grantor {
             let tenant = checkout.origin.tag.tenant;
             self.subtract_in_use(now, tenant, &lines);
         }
-        self.stale_copies.remove(id);
+        self.observed.stale_copies.remove(id);
     }
 
     /// Gives a running checkout other units, which count in place of its old ones.
@@ -274,12 +291,17 @@ impl Grantor {
         let StaleCopy { checkout: id, continued_at, ago_ms } = copy;
         let checkout = self.checkouts.get(id).filter(|found| found.state == CheckoutState::Running);
         let Some(checkout) = checkout else { return };
-        if self.stale_copies.grant_repeated_at(id).is_some_and(|at| now.since(at) <= ago_ms) {
+        if self
+            .observed
+            .stale_copies
+            .grant_repeated_at(id)
+            .is_some_and(|at| now.since(at) <= ago_ms)
+        {
             return;
         }
         if now.since(checkout.renewed_at) > ago_ms {
             self.stop_counting(now, id, CheckoutUsage::ContinuedElsewhere);
-            self.stale_copies.insert(id, continued_at);
+            self.observed.stale_copies.insert(id, continued_at);
         } else {
             self.record_stale_copy(now, id, continued_at);
         }
@@ -292,8 +314,8 @@ impl Grantor {
             .by_request(request)
             .filter(|found| found.state == CheckoutState::Running && now < found.in_use_until());
         let Some(id) = running.map(|checkout| checkout.id) else { return };
-        self.stale_copies.repeat_grant(id, now);
-        if self.stale_copies.remove(id).is_some() {
+        self.observed.stale_copies.repeat_grant(id, now);
+        if self.observed.stale_copies.remove(id).is_some() {
             self.start_counting(now, id);
         }
     }
@@ -307,14 +329,14 @@ impl Grantor {
         receipt_node: Option<NodeId>,
     ) {
         self.start_counting(now, id);
-        if let Some(other) = self.stale_copies.remove(id).or(receipt_node) {
+        if let Some(other) = self.observed.stale_copies.remove(id).or(receipt_node) {
             self.record_stale_copy(now, id, other);
         }
     }
 
     pub(crate) fn record_stale_copy(&mut self, now: Moment, checkout: CheckoutId, at: NodeId) {
         if at != self.config.node {
-            self.activity.push(now, Activity::Duplicated { checkout, at });
+            self.observed.activity.push(now, Activity::Duplicated { checkout, at });
         }
     }
 
@@ -327,7 +349,7 @@ impl Grantor {
         denial: &Denial,
     ) {
         let known_lines =
-            lines.iter().filter(|line| self.counters.features.contains_key(&line.feature));
+            lines.iter().filter(|line| self.observed.counters.features.contains_key(&line.feature));
         self.lapsed_calls.on_denied(now.steady, request, known_lines, denial);
         let sdk_version = self.engine(engine).map_or("", |process| process.sdk_version.as_str());
         let changes_id =
@@ -341,8 +363,11 @@ impl Grantor {
         };
         // Requests without a valid id can't be told apart, so each stands for a caller.
         let key = if request == RequestId::default() {
-            CheckoutId::new(self.lease.epoch().unwrap_or_default(), !self.activity.next_number())
-                .into()
+            CheckoutId::new(
+                self.lease.epoch().unwrap_or_default(),
+                !self.observed.activity.next_number(),
+            )
+            .into()
         } else {
             request.into()
         };
@@ -360,16 +385,18 @@ impl Grantor {
         };
         if changes_id && !denial.reason.is_node_specific() && !call.is_intended() {
             // The request may be one of many retries for a lapsed license.
-            self.activity.push(now.steady, Activity::Uncertain(CallFailure::Denied));
+            self.observed.activity.push(now.steady, Activity::Uncertain(CallFailure::Denied));
         }
-        match self.denial_repeats.classify(now.steady, key, denial.reason) {
+        match self.observed.denial_repeats.classify(now.steady, key, denial.reason) {
             Repeat::First => return self.log_failure(now, call, evidence),
             Repeat::Again { times } => {
-                self.activity.push(now.steady, Activity::DeniedAgain { request: key, times });
+                self.observed
+                    .activity
+                    .push(now.steady, Activity::DeniedAgain { request: key, times });
             }
             Repeat::Suppressed => {}
         }
-        self.recent_calls.add_seen(&Arc::new(call));
+        self.observed.recent_calls.add_seen(&Arc::new(call));
     }
 
     /// Records a denied renewal, if it ends a running call.
@@ -426,28 +453,31 @@ impl Grantor {
         // Another node may have denied the renewal, and a new leader would not know that.
         let rule =
             self.eviction_rule(now.steady, id, Bearer { client, engine }, tag, &checkout.lines);
-        if rule.is_none() && !self.activity.is_leased_since(checkout.renewed_at) {
+        if rule.is_none() && !self.observed.activity.is_leased_since(checkout.renewed_at) {
             // Another node may have taken the call over, or this one has denied its check-in.
-            self.activity.push(now.steady, Activity::Uncertain(CallFailure::LostLicense));
+            self.observed.activity.push(now.steady, Activity::Uncertain(CallFailure::LostLicense));
             return;
         }
         let evidence = Evidence::Unconfirmed;
         let call = self.lost_call(now, id.into(), engine, &checkout.lines);
         let call = CallRecord { tenant: self.tenant_of(client, tag), rule, ..call };
         // Only the leader knows whether the call has continued elsewhere, so this is not listed yet.
-        self.activity.push(now.steady, Activity::Failed { call: Arc::new(call), evidence });
+        self.observed
+            .activity
+            .push(now.steady, Activity::Failed { call: Arc::new(call), evidence });
     }
 
     pub(crate) fn is_listed_as_evicted(&self, id: CheckoutId) -> bool {
-        self.recent_calls
+        self.observed
+            .recent_calls
             .get(CallFailure::LostLicense, id.into())
             .is_some_and(|call| call.is_intended())
     }
 
     fn log_failure(&mut self, now: Now, call: CallRecord, evidence: Evidence) {
         let call = Arc::new(call);
-        self.recent_calls.add_seen(&call);
-        self.activity.push(now.steady, Activity::Failed { call, evidence });
+        self.observed.recent_calls.add_seen(&call);
+        self.observed.activity.push(now.steady, Activity::Failed { call, evidence });
     }
 
     fn lost_call_of(&self, now: Now, engine: EngineSlot, receipt: &Receipt) -> CallRecord {

@@ -128,19 +128,19 @@ impl Grantor {
     #[must_use]
     pub fn status(&self) -> GrantorStatus {
         GrantorStatus {
-            logged_stop: self.activity.logged_stop,
+            logged_stop: self.observed.activity.logged_stop,
             epoch: self.lease.epoch(),
-            last_service: self.activity.last_service(),
+            last_service: self.observed.activity.last_service(),
             grant_until: self.lease.grant_until(),
             grant_isolated_until: self.grant_isolated_until(),
             free_with_autonomy: self.balances.free_with_autonomy(),
             autonomous_sets: self.autonomous_sets(),
             local_decisions: self.catalog.local_decisions().clone(),
             unclaimed_units: self.balances.unclaimed_units(),
-            grace_ends_at: self.inheritance.grace_ends_at(),
+            grace_ends_at: self.unlimited.inheritance.grace_ends_at(),
             running: self.checkouts.running_count(),
             clients: self.checkouts.client_count(),
-            waiting: self.queue.len() + self.permit_queue.len(),
+            waiting: self.queue.len() + self.tenants.permit_queue.len(),
             moves: self.moves.len(),
             replaced_lines: self.checkouts.replaced_line_count(),
             is_blocked_by_other_process: self.lease.is_blocked_by_other_process(),
@@ -149,7 +149,7 @@ impl Grantor {
             is_diverged: self.lease.is_diverged,
             invariant_violation: self.check_invariants().err(),
             report: self.build_report(),
-            counters: self.counters.clone(),
+            counters: self.observed.counters.clone(),
         }
     }
 }

@@ -75,9 +75,9 @@ pub struct NodeView {
     /// The ledger's clock, which dates calls. `None` below [`TENANTS_LEVEL`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub clock_ms: Option<u64>,
-    /// Whether the ledger has reached [`CLAIMS_LEVEL`].
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub has_claims: bool,
+    /// Whether the ledger has reached format level 4, which is [`CLAIMS_LEVEL`] among others.
+    #[serde(rename = "has_claims", default, skip_serializing_if = "is_default")]
+    pub has_level_4: bool,
     /// `None`: the cluster has no unlimited autonomy.
     #[serde(default, skip_serializing_if = "is_default")]
     pub autonomy: Option<Box<AutonomyView>>,
@@ -208,7 +208,7 @@ impl Ledger {
             fenced,
             live_epochs: self.connected_leases().map(|(node, lease)| (node, lease.epoch)).collect(),
             clock_ms: (self.level >= TENANTS_LEVEL).then_some(self.clock_ms),
-            has_claims: self.level >= CLAIMS_LEVEL,
+            has_level_4: self.level >= CLAIMS_LEVEL,
             autonomy: self.autonomy_view(node, since == 0),
         }
     }

@@ -36,6 +36,9 @@ use crate::actors::node_context::NodeContext;
 use crate::actors::{now, wake_at};
 use crate::random::random;
 
+/// From this format level on, the ledger takes the versions of engines.
+const ENGINE_VERSIONS_LEVEL: Level = Level(3);
+
 /// The `retry_after_ms` of a failure for which the vendor has not asked for a delay.
 const NO_RETRY_AFTER_MS: u64 = 0;
 /// The timeout for reading the CA certificates and the proxy password.
@@ -128,7 +131,8 @@ impl VendorSyncTask {
             let is_in_ledger = |version| replica.ledger.has_recent_engine_version(version);
             (replica.ledger.level(), observations.engine_versions_to_propose(is_in_ledger))
         });
-        if versions.is_empty() || level < Level(3) || !self.version_proposal.is_empty() {
+        if versions.is_empty() || level < ENGINE_VERSIONS_LEVEL || !self.version_proposal.is_empty()
+        {
             return;
         }
         let context = self.context.clone();

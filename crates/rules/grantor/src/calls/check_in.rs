@@ -17,9 +17,10 @@ use leasehold_messages::{DenialKind, PeerRequest, ResponseTicket};
 use leasehold_types::limits::CHECKED_IN_MAX;
 
 use crate::Grantor;
-use crate::calls::checkout_moves::{MovePhase, PendingCheckin, SourceNode};
-use crate::calls::checkout_table::{CheckoutState, EXPIRY_BUCKET_MS};
+use crate::calls::checkout_moves::{PendingCheckin, SourceNode};
+use crate::calls::checkout_table::EXPIRY_BUCKET_MS;
 use crate::calls::incoming_moves::MOVE_RESPONSE_TIMEOUT_MS;
+use crate::calls::states::{CheckoutState, MovePhase};
 use crate::lease::granting_right::GrantingRight;
 use crate::message::{EngineUsage, GrantorResponse};
 use crate::receipt::Receipt;
@@ -65,18 +66,18 @@ impl CheckinLog {
 impl Grantor {
     /// Returns the checkouts that were checked in since the last call, for the node to store.
     pub fn take_checked_in(&mut self) -> Vec<CheckoutId> {
-        std::mem::take(&mut self.checkin_log.unsaved)
+        std::mem::take(&mut self.billing.checkin_log.unsaved)
     }
 
     /// Puts back ids from [`Grantor::take_checked_in`] that did not reach the journal.
     pub fn put_back_checked_in(&mut self, checked_in: Vec<CheckoutId>) {
-        self.checkin_log.unsaved.extend(checked_in);
+        self.billing.checkin_log.unsaved.extend(checked_in);
     }
 
     /// Loads the check-ins that the node's previous process has stored.
     pub fn restore_checked_in(&mut self, now: Now, checked_in: BTreeSet<CheckoutId>) {
-        self.checkin_log.from_previous_process = checked_in;
-        self.checkin_log.previous_expire_at = self.catalog.held_until(now.steady);
+        self.billing.checkin_log.from_previous_process = checked_in;
+        self.billing.checkin_log.previous_expire_at = self.catalog.held_until(now.steady);
     }
 
     /// Ends a checkout, and counts what its engine did under it. Idempotent.
@@ -115,7 +116,7 @@ impl Grantor {
         {
             return Err(reason);
         }
-        self.claim_inherited(now, &receipt);
+        self.inherit_call(now, &receipt);
         let checkout = self.checkouts.get(receipt.checkout);
         let ends_checkout =
             checkout.is_some_and(|checkout| checkout.state == CheckoutState::Running);
@@ -193,7 +194,7 @@ impl Grantor {
         let checkout = self.checkouts.get(receipt.checkout);
         match checkout.map(|checkout| checkout.state) {
             Some(CheckoutState::Running) => {
-                self.counters.checked_in += 1;
+                self.observed.counters.checked_in += 1;
                 if let Some((lines, renewed_at)) =
                     checkout.map(|checkout| (checkout.lines.clone(), checkout.renewed_at))
                 {
@@ -206,7 +207,7 @@ impl Grantor {
                 }
                 self.hold_permits_if_doubtful(now.steady, receipt);
                 self.end_checkout(now, receipt.checkout);
-                self.checkin_log.record(receipt.checkout);
+                self.billing.checkin_log.record(receipt.checkout);
                 Ok(true)
             }
             Some(CheckoutState::Ended) => Ok(true),

@@ -22,6 +22,7 @@ use leasehold_messages::ResponseTicket;
 use crate::EngineSlot;
 use crate::calls::hand_over::{ExpiringCheckoutSet, to_allocation_lines};
 use crate::calls::slow_moves::SlowMoves;
+use crate::calls::states::MovePhase;
 use crate::invariant::GrantorInvariantError;
 use crate::message::EngineUsage;
 use crate::queue::wait_queue::{QueueKey, WaitQueue};
@@ -71,30 +72,6 @@ pub(crate) struct CheckoutMove {
 pub(crate) struct PendingCheckin {
     pub(crate) tickets: Vec<ResponseTicket>,
     pub(crate) usage: EngineUsage,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum MovePhase {
-    /// This node's next batch of ledger actions will reclaim the units.
-    ReclaimPending,
-    /// The reclaim was sent to the ledger.
-    ReclaimInFlight,
-    /// The move waits until the node that has the checkout hands it over, or until its lease ends.
-    HandingOver(SourceNode),
-    /// The ledger has moved the units. This node gets them with its next *view*, the leader's list
-    /// of the units that it holds.
-    Arriving,
-    /// The move waits for free units of this node, to replace lines that are unavailable now.
-    AwaitingSubstitute {
-        substitute: SubstituteUnits,
-        /// The node that may still have the checkout. The reclaim is retried when that node
-        /// responds or its lease ends.
-        from: Option<SourceNode>,
-        /// The checkout's other lines, which are reclaimed afterwards.
-        reclaimable: Vec<ReceiptLine>,
-    },
-    /// The node where the checkout runs was asked to end it.
-    ForwardingCheckin(SourceNode),
 }
 
 /// The node where a checkout runs, and the epoch (number) of that node's lease at the time. The

@@ -22,6 +22,7 @@ use leasehold_ledger::units::Units;
 
 use super::paged_slab::PagedSlab;
 use super::sharded_index::ShardedIndex;
+use crate::calls::states::{CheckoutState, CheckoutUsage};
 use crate::engines::{CheckoutsByEngine, EngineSlot};
 use crate::receipt::{ReceiptLine, ReceiptLines};
 use crate::tenants::tenant_units::TenantUnits;
@@ -73,30 +74,6 @@ pub(crate) struct Checkout {
     pub receivers: u8,
     /// The grant named no tenant, although `origin` may have got one from a later policy.
     pub began_without_tenant: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CheckoutState {
-    Running,
-    /// The checkout is being transferred to another node, and the outcome is not known yet.
-    Departing,
-    Ended,
-}
-
-/// Whether a checkout counts as in use. This is only for operators and soft caps.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CheckoutUsage {
-    InUse,
-    /// The checkout is leaving, or its engine's deadline has passed.
-    HeldBack,
-    /// The call runs on other units at another node.
-    ContinuedElsewhere,
-}
-
-impl CheckoutUsage {
-    pub(crate) fn is_in_use(self) -> bool {
-        self == Self::InUse
-    }
 }
 
 impl Checkout {

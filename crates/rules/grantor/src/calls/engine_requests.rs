@@ -1,4 +1,4 @@
-//! The request handlers for checkouts and renewals. They are methods of the grantor, the in-memory
+//! The request handlers for new checkouts. They are methods of the grantor, the in-memory
 //! state machine that grants this node's license units to engines.
 //!
 //! A checkout request is validated, deduplicated by its request id, and checked against the node's
@@ -6,8 +6,8 @@
 //! or queued until more units arrive.
 //!
 //! A grant comes with a *receipt*, an authenticated token that the engine presents to renew, at any
-//! node. If the checkout does not run here, the renewal starts a *move*, which transfers it to this
-//! node (see `incoming_moves.rs`). A *request line* asks for units of one feature. A *receipt line*
+//! node (see `renewals.rs`).
+//! A *request line* asks for units of one feature. A *receipt line*
 //! names a block of units that was granted. The *catalog* is this node's cached copy of the
 //! cluster-wide configuration.
 //!
@@ -17,40 +17,31 @@
 use std::hash::BuildHasher;
 
 use foldhash::fast::FixedState;
+use leasehold_ledger::Level;
 use leasehold_ledger::id::{ClientId, RequestId, TenantId};
 use leasehold_ledger::policy::CallTag;
-use leasehold_ledger::time::{Moment, Now};
+use leasehold_ledger::time::Now;
 use leasehold_messages::activity::Activity;
 use leasehold_messages::{Denial, DenialKind, FeatureUnits, ResponseTicket};
 use leasehold_types::entitlement::Date;
 use leasehold_types::limits::{CHECKOUTS_MAX, WAIT_MS_MAX, WAITING_RETRIES_PER_REQUEST_MAX};
 
 use super::validation::validate_item;
-use crate::calls::checkout_table::{CheckoutOrigin, CheckoutState};
+use crate::Grantor;
+use crate::calls::checkout_table::CheckoutOrigin;
+use crate::calls::states::CheckoutState;
 use crate::lease::granting_right::GrantingRight;
-use crate::message::{CheckoutItem, CheckoutLifetime, EngineUsage, GrantorEffect, GrantorResponse};
+use crate::message::{CheckoutItem, CheckoutLifetime, GrantorEffect, GrantorResponse};
 use crate::queue::wait_queue::{Waiter, WaiterKind, total_units};
-use crate::receipt::{Receipt, ReceiptError};
 use crate::tenants::reserved_parts::{PoolReach, PoolScope};
-use crate::{Bearer, EngineSlot, Grantor};
 
+/// From this format level on, a call's tag can say that its tenant is not declared.
+const UNDECLARED_TENANTS_LEVEL: Level = Level(4);
 /// The longest time that a request with `wait_ms` = 0 stays queued while the node asks the leader
 /// for units. Phone callers notice a pause of more than half a second.
 const NO_WAIT_TIMEOUT_MS: u64 = 450;
 /// While another site has backup units, a request waits only for idle units that are on their way here.
 const REFERRED_TIMEOUT_MS: u64 = 2_000;
-
-/// A receipt that an engine presents, and what the engine reports with it.
-#[derive(Clone, Copy)]
-pub(crate) struct RenewalInput<'a> {
-    pub(crate) bytes: &'a [u8],
-    /// The receipt's age on the engine's clock.
-    pub(crate) age_ms: u64,
-    /// The call has ended.
-    pub(crate) is_last: bool,
-    pub(crate) usage: &'a EngineUsage,
-    pub(crate) engine: EngineSlot,
-}
 
 impl Grantor {
     /// Handles an engine's request for units. The grantor grants it, denies it, or puts it into the
@@ -101,11 +92,10 @@ impl Grantor {
         if self.lapsed_calls.go_before(now.steady, item) {
             return Err(DenialKind::NotReady.into());
         }
-        // `Denied` was handled above, so any right but `Leased` means that the node is isolated
-        // from the leader.
+        // `Denied` was handled above.
         let is_isolated = right != GrantingRight::Leased;
         self.catch_up_if_isolated(now, right);
-        if is_isolated && self.permit_queue.len() > 0 {
+        if is_isolated && self.tenants.permit_queue.len() > 0 {
             // After a pause of the process, requests that wait in vain would keep their permits from this one.
             self.serve_queue(now);
         }
@@ -137,7 +127,8 @@ impl Grantor {
             self.wait_for_permits(now, waiter);
         }
         if item.wait_ms > 0 && self.waiter_of(item.request).is_some() {
-            self.activity
+            self.observed
+                .activity
                 .push(now.steady, Activity::Waiting { request: item.request.into(), wait_ms });
         }
         Ok(())
@@ -175,7 +166,7 @@ impl Grantor {
             let held_or_awaited = client.map_or(0, |client| {
                 self.checkouts.units_held_by(client)
                     + self.queue.units_awaited_by(client)
-                    + self.permit_queue.units_awaited_by(client)
+                    + self.tenants.permit_queue.units_awaited_by(client)
             });
             held_or_awaited.saturating_add(total_units(lines)) > max_units
         })
@@ -232,8 +223,8 @@ impl Grantor {
         tenant: TenantId,
         content_hash: u32,
     ) -> CheckoutOrigin {
-        let is_undeclared =
-            self.has_claims && self.catalog.policy().is_undeclared(item.tenant.as_ref());
+        let is_undeclared = self.level >= UNDECLARED_TENANTS_LEVEL
+            && self.catalog.policy().is_undeclared(item.tenant.as_ref());
         // The call starts when it is granted.
         let tag = CallTag { tenant, started_s: 0, is_undeclared };
         CheckoutOrigin {
@@ -246,7 +237,7 @@ impl Grantor {
     }
 
     fn waiter_of(&mut self, request: RequestId) -> Option<&mut Waiter> {
-        self.queue.by_request(request).or_else(|| self.permit_queue.by_request(request))
+        self.queue.by_request(request).or_else(|| self.tenants.permit_queue.by_request(request))
     }
 
     fn new_waiter(
@@ -285,7 +276,8 @@ impl Grantor {
         is_disconnected: impl Fn(ResponseTicket) -> bool,
     ) {
         let (tickets, abandoned) = self.queue.remove_disconnected(&is_disconnected);
-        let (capped_tickets, capped) = self.permit_queue.remove_disconnected(&is_disconnected);
+        let (capped_tickets, capped) =
+            self.tenants.permit_queue.remove_disconnected(&is_disconnected);
         // A caller that hangs up while it waits for a unit has gone without one.
         for waiter in abandoned.into_iter().filter(|waiter| !waiter.is_no_wait) {
             let by_policy = self
@@ -314,264 +306,5 @@ impl Grantor {
     /// left. An engine that needs to wait longer retries.
     fn max_wait_ms(&self) -> u64 {
         self.catalog.timings().checkout_ttl_ms / 2
-    }
-
-    /// Renews a checkout. If the checkout runs at another node, it moves here. `age_ms`: the
-    /// receipt's age on the engine's clock. `usage`: counted unless the renewal is denied.
-    pub fn handle_renew(
-        &mut self,
-        now: Now,
-        bearer: impl Into<Bearer>,
-        receipt_bytes: &[u8],
-        age_ms: u64,
-        usage: &EngineUsage,
-        ticket: ResponseTicket,
-    ) {
-        let Bearer { client, engine } = bearer.into();
-        let renewal = RenewalInput { bytes: receipt_bytes, age_ms, is_last: false, usage, engine };
-        self.renew(now, client, renewal, ticket);
-    }
-
-    /// Moves the checkout of a call that has ended here, so that its check-in can free the units of a
-    /// failed node.
-    pub fn handle_last_renewal(
-        &mut self,
-        now: Now,
-        bearer: impl Into<Bearer>,
-        receipt_bytes: &[u8],
-        age_ms: u64,
-        uncounted_ms: u64,
-        ticket: ResponseTicket,
-    ) {
-        let Bearer { client, engine } = bearer.into();
-        let usage = &EngineUsage { uncounted_ms, ..EngineUsage::default() };
-        let renewal = RenewalInput { bytes: receipt_bytes, age_ms, is_last: true, usage, engine };
-        self.renew(now, client, renewal, ticket);
-    }
-
-    fn renew(
-        &mut self,
-        now: Now,
-        client: ClientId,
-        renewal: RenewalInput<'_>,
-        ticket: ResponseTicket,
-    ) {
-        let RenewalInput { bytes: receipt_bytes, age_ms, engine, .. } = renewal;
-        let receipt = self.open_receipt(now, client, receipt_bytes);
-        // This comes before a move, which would keep the units for another lifetime.
-        if let Ok(receipt) = &receipt
-            && let Some(denial) = self.eviction_denial(now.steady, engine, receipt)
-        {
-            self.record_eviction(now, engine, receipt, &denial);
-            return self.deny(ticket, denial);
-        }
-        match receipt.and_then(|receipt| self.try_renew(now, receipt, renewal, ticket)) {
-            Ok(Some(answer)) => self.answer(ticket, answer),
-            Ok(None) => {}
-            Err(reason) => {
-                self.record_denied_renewal(now, engine, receipt_bytes, age_ms, reason);
-                self.deny(ticket, reason);
-            }
-        }
-        self.send_next_operation(now);
-    }
-
-    /// Returns `None` if the answer comes later, because the checkout moves here first.
-    fn try_renew(
-        &mut self,
-        now: Now,
-        receipt: Receipt,
-        renewal: RenewalInput<'_>,
-        ticket: ResponseTicket,
-    ) -> Result<Option<GrantorResponse>, DenialKind> {
-        // The TTL may have been changed. `promised` has the longest one that an engine may rely on.
-        // If this node's configuration may be stale, the TTL may have grown, so the engine is told
-        // to try another node.
-        if renewal.age_ms > self.catalog.promised().checkout_ttl_ms {
-            return Err(self.stale_catalog_reason(now).unwrap_or(DenialKind::ReceiptExpired));
-        }
-        // A grantor without a valid lease can't tell which checkouts still run here: other nodes
-        // may have taken them over.
-        let right = self.granting_right(now);
-        if let GrantingRight::Denied(reason) = right {
-            return Err(reason);
-        }
-        if self.claim_inherited(now, &receipt) {
-            let uncounted_ms = renewal.usage.uncounted_ms.min(renewal.age_ms);
-            self.meter.time_before_move.insert(receipt.checkout, uncounted_ms);
-        }
-        let Some(checkout) = self.checkouts.get(receipt.checkout) else {
-            return self.renew_unknown(now, receipt, renewal, ticket);
-        };
-        let renewed_at = checkout.renewed_at;
-        let is_complete = self.is_record_complete(now.steady, &checkout.origin, &receipt);
-        match checkout.state {
-            // The receipt is from another node or an earlier lease of this node, so the checkout
-            // may have continued elsewhere after it ended here.
-            CheckoutState::Ended if !self.is_from_current_epoch(&receipt) => {
-                return self.renew_unknown(now, receipt, renewal, ticket);
-            }
-            CheckoutState::Ended => return Err(DenialKind::ReceiptExpired),
-            // The checkout is being transferred to another node, and the outcome is not known yet.
-            CheckoutState::Departing => return Err(DenialKind::NotReady),
-            CheckoutState::Running
-                if self.is_reclaimed_in_error(&receipt, &checkout.lines)
-                    || self.is_claimed_in_error(&receipt, &checkout.lines)
-                    || self.would_shrink(&receipt.lines, &checkout.lines) =>
-            {
-                return Err(DenialKind::NotReady);
-            }
-            CheckoutState::Running => {}
-        }
-        self.prove_claims(&receipt);
-        // If the checkout has expired since the last tick, it ends now.
-        if self.catalog.held_until(renewed_at) <= now.steady
-            && !self.awaits_missing_units(now.steady, receipt.checkout)
-        {
-            self.record_expiry(now, receipt.checkout);
-            self.end_checkout(now, receipt.checkout);
-            if !self.is_from_current_epoch(&receipt) {
-                return self.renew_unknown(now, receipt, renewal, ticket);
-            }
-            return Err(DenialKind::ReceiptExpired);
-        }
-        if !is_complete {
-            self.complete_record(now.steady, &receipt);
-        }
-        self.renew_running(now, right, receipt, renewed_at, renewal, ticket)
-    }
-
-    /// Renews a checkout that runs here, and was last renewed at `renewed_at`.
-    fn renew_running(
-        &mut self,
-        now: Now,
-        right: GrantingRight,
-        receipt: Receipt,
-        renewed_at: Moment,
-        renewal: RenewalInput<'_>,
-        ticket: ResponseTicket,
-    ) -> Result<Option<GrantorResponse>, DenialKind> {
-        // Switch to units of another license set if this node must give up the current ones.
-        // `old_lines` is `Some` after a switch. `missing_lines` then finds receipt lines whose
-        // units this node does not hold, or may not grant now.
-        let old_lines = self.switch_pool(now, right, receipt.checkout);
-        if let Some(lines) = self.missing_lines(right, receipt.checkout) {
-            if right != GrantingRight::Leased {
-                return Err(DenialKind::CutOff);
-            }
-            // The cluster took the units of these lines from this node (froze them) while it was
-            // isolated. A move gets them back.
-            self.start_move(now, Receipt { lines, ..receipt }, renewal, ticket)?;
-            return Ok(None);
-        }
-        // Until now, the engine has used the lines that the checkout had before `switch_pool`.
-        let used_lines =
-            old_lines.or_else(|| Some(self.checkouts.get(receipt.checkout)?.lines.clone()));
-        if let Some(lines) = used_lines {
-            self.count_time(&receipt, &lines, renewed_at, now.steady);
-            self.count_work(now.steady, &receipt, &lines, renewal.usage);
-        }
-        let uses_newest_key = self.catalog.receipt_keys.uses_newest_key(renewal.bytes);
-        Ok(Some(self.extend_checkout(now, &receipt, uses_newest_key, renewal.engine)))
-    }
-
-    /// Verifies and decodes a receipt that `client` presents. If the receipt was issued to a
-    /// *named* client (one with a certificate), it is valid for that client only, because others
-    /// may have seen it in a log. Administrators and other nodes (which use the wildcard id
-    /// `ClientId::ANYONE`) may present any receipt.
-    pub(crate) fn open_receipt(
-        &mut self,
-        now: Now,
-        client: ClientId,
-        receipt_bytes: &[u8],
-    ) -> Result<Receipt, DenialKind> {
-        if self.catalog.version() == 0 {
-            return Err(DenialKind::NotReady);
-        }
-        let receipt = self.catalog.receipt_keys.open(receipt_bytes).map_err(|error| {
-            // A newer catalog (the cluster-wide configuration) may have the receipt's key. That is
-            // possible even if the receipt looks forged. A key id has only one byte, so this node
-            // may have checked the receipt with another key that has the same id.
-            let may_lack_key =
-                matches!(error, ReceiptError::UnknownKey { .. } | ReceiptError::Forged);
-            match self.stale_catalog_reason(now) {
-                Some(reason) if may_lack_key => reason,
-                Some(_) | None => DenialKind::ReceiptInvalid,
-            }
-        })?;
-        let may_present =
-            !receipt.client.is_named() || client == receipt.client || client == ClientId::ANYONE;
-        if may_present { Ok(receipt) } else { Err(DenialKind::ReceiptInvalid) }
-    }
-
-    /// Renews a running checkout. Its deadline never becomes earlier. The response has a new
-    /// receipt only if the `presented` one is out of date.
-    fn extend_checkout(
-        &mut self,
-        now: Now,
-        presented: &Receipt,
-        uses_newest_key: bool,
-        engine: EngineSlot,
-    ) -> GrantorResponse {
-        self.counters.renewed += 1;
-        let epoch = self.receipt_epoch();
-        let node = self.config.node;
-        let mut renewed_at = now.steady;
-        let mut reissue = None;
-        let mut is_in_use = true;
-        let mut was_elsewhere = false;
-        let ttl_ms = self.catalog.ttl_ms();
-        if let Some(checkout) = self.checkouts.get_mut(presented.checkout) {
-            checkout.renewed_at = checkout.renewed_at.max(now.steady);
-            checkout.ttl_ms = ttl_ms;
-            renewed_at = checkout.renewed_at;
-            is_in_use = checkout.usage.is_in_use();
-            // Units may arrive after their move has timed out. The retry then names the engine, and
-            // presents the receipt of a node that has given the checkout up.
-            let lacks_engine = checkout.origin.engine == EngineSlot::default();
-            was_elsewhere =
-                presented.node != node && checkout.origin.request != RequestId::default();
-            let is_up_to_date = uses_newest_key
-                && presented.node == node
-                && presented.tag == checkout.origin.tag
-                && presented.epoch == epoch
-                && presented.lines[..] == checkout.lines[..];
-            if !is_up_to_date {
-                reissue = Some((checkout.issued_at, checkout.origin, checkout.lines.clone()));
-            }
-            if lacks_engine {
-                self.checkouts.set_engine(presented.checkout, engine);
-            }
-        }
-        if !is_in_use || was_elsewhere {
-            self.count_renewed(
-                now.steady,
-                presented.checkout,
-                was_elsewhere.then_some(presented.node),
-            );
-        }
-        let newest_key = self.catalog.receipt_keys.newest();
-        let receipt = reissue.map(|(issued_at, origin, lines)| {
-            self.seal_receipt_with_key(newest_key, presented.checkout, issued_at, &origin, &lines)
-        });
-        GrantorResponse::Renewed { receipt, lifetime: self.catalog.lifetime_from(renewed_at) }
-    }
-
-    /// Handles the renewal of a checkout that does not run here. This starts a move, unless this
-    /// node knows that the checkout has ended.
-    fn renew_unknown(
-        &mut self,
-        now: Now,
-        receipt: Receipt,
-        renewal: RenewalInput<'_>,
-        ticket: ResponseTicket,
-    ) -> Result<Option<GrantorResponse>, DenialKind> {
-        if self.has_ended_here(&receipt)
-            || self.checkin_log.was_ended_by_previous_process(now.steady, receipt.checkout)
-        {
-            return Err(DenialKind::ReceiptExpired);
-        }
-        self.start_move(now, receipt, renewal, ticket)?;
-        Ok(None)
     }
 }

@@ -20,7 +20,8 @@ use leasehold_types::limits::LINES_PER_RECEIPT_MAX;
 use smallvec::SmallVec;
 
 use crate::Grantor;
-use crate::calls::checkout_table::{Checkout, CheckoutOrigin, CheckoutState, CheckoutUsage};
+use crate::calls::checkout_table::{Checkout, CheckoutOrigin};
+use crate::calls::states::{CheckoutState, CheckoutUsage};
 use crate::lease::granting_right::GrantingRight;
 use crate::message::GrantorResponse;
 use crate::queue::wait_queue::{GroupDemand, QueueKey, QueuePosition, Waiter, WaiterKind};
@@ -138,11 +139,11 @@ impl Grantor {
         waited_ms: u64,
     ) -> GrantorResponse {
         origin.tag = self.complete_tag(now.steady, origin.client, origin.tag);
-        self.counters.granted += 1;
+        self.observed.counters.granted += 1;
         let id = self.checkouts.next_id(self.receipt_epoch());
         let receipt = self.seal_receipt(id, now.steady, &origin, &lines);
         self.count_grant(origin.tag.account(), &lines);
-        self.activity.record_grant(now.steady, origin.request.into(), id);
+        self.observed.activity.record_grant(now.steady, origin.request.into(), id);
         self.record_checkout(now, id, origin, lines.clone(), CheckoutUsage::InUse, waited_ms);
         self.review_missing_permits(now.steady, origin.tag.tenant, &lines);
         GrantorResponse::Granted { receipt, lifetime: self.catalog.lifetime_from(now.steady) }
@@ -189,18 +190,18 @@ impl Grantor {
         let usage = std::mem::replace(&mut checkout.usage, CheckoutUsage::HeldBack);
         let tenant = checkout.origin.tag.tenant;
         let Some(lines) = self.checkouts.end(id, now.steady) else { return };
-        self.meter.time_before_move.remove(&id);
-        self.stale_copies.forget_grant(id);
+        self.billing.meter.time_before_move.remove(&id);
+        self.observed.stale_copies.forget_grant(id);
         self.review_permits(now.steady, tenant, &lines);
         if usage.is_in_use() {
             self.subtract_in_use(now.steady, tenant, &lines);
         } else {
-            self.stale_copies.remove(id);
+            self.observed.stale_copies.remove(id);
         }
         for line in lines.iter() {
             self.release_line(now, line);
         }
-        self.revoke_claim(id, &lines);
+        self.disinherit_call(id, &lines);
     }
 
     /// Releases the units of a line that no engine uses any longer. They normally become free here.
@@ -242,7 +243,7 @@ impl Grantor {
                 held_until = now.steady + TRANSFER_RECHECK_MS;
             }
             let is_in_use = checkout.usage.is_in_use();
-            self.engines.touch(now.steady, checkout.origin.engine);
+            self.observed.engines.touch(now.steady, checkout.origin.engine);
             match checkout.state {
                 CheckoutState::Departing => {
                     self.checkouts.schedule_expiry_check(id, now.steady + TRANSFER_RECHECK_MS)
@@ -259,7 +260,7 @@ impl Grantor {
                 }
                 CheckoutState::Ended => self.checkouts.remove_ended(id),
                 CheckoutState::Running => {
-                    self.counters.expired += 1;
+                    self.observed.counters.expired += 1;
                     self.record_expiry(now, id);
                     self.end_checkout(now, id);
                     self.checkouts.schedule_expiry_check(id, self.catalog.held_until(now.steady));
@@ -274,7 +275,7 @@ impl Grantor {
     pub(crate) fn serve_queue(&mut self, now: Now) {
         self.remove_abandoned_substitutes();
         self.queue.begin_serving(now.steady);
-        if self.queue.len() == 0 && self.permit_queue.len() == 0 {
+        if self.queue.len() == 0 && self.tenants.permit_queue.len() == 0 {
             return;
         }
         let right = self.granting_right(now);
@@ -288,7 +289,7 @@ impl Grantor {
         // This node gets no more units, but other nodes may have free ones.
         self.deny_new_waiters(now, DenialKind::CutOff);
         // The permits of those requests are free again, and so are recalled ones, which can't go back.
-        self.permit_queue.schedule_serving_all(now.steady);
+        self.tenants.permit_queue.schedule_serving_all(now.steady);
         self.serve_permit_queues(now, right);
         self.deny_permit_waiters(now, DenialKind::CutOff);
     }

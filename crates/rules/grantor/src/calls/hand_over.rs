@@ -14,18 +14,22 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use leasehold_ledger::Level;
 use leasehold_ledger::command::{ActionOutcome, AllocationAction, AllocationLine};
 use leasehold_ledger::id::{CheckoutId, NodeId};
 use leasehold_ledger::time::{Moment, Now};
 use leasehold_messages::{HandOverOutcome, ResponseTicket};
 
 use crate::Grantor;
-use crate::calls::checkout_table::{CheckoutState, CheckoutTable, CheckoutUsage};
+use crate::calls::checkout_table::CheckoutTable;
+use crate::calls::states::{CheckoutState, CheckoutUsage};
 use crate::invariant::GrantorInvariantError;
 use crate::lease::granting_right::GrantingRight;
 use crate::message::GrantorResponse;
 use crate::receipt::{Receipt, ReceiptLine};
 
+/// From this format level on, all nodes understand [`HandOverOutcome::Soon`].
+const SOON_LEVEL: Level = Level(4);
 /// The other node waits 700 ms for an answer. After that, it asks for no more checkouts for a while.
 const ANSWER_TIMEOUT_MS: u64 = 500;
 
@@ -91,7 +95,9 @@ impl Grantor {
         ticket: ResponseTicket,
     ) {
         let outcome = match self.catalog.receipt_keys.open(receipt_bytes) {
-            Ok(_) if self.lease.is_retired && self.has_claims => Some(HandOverOutcome::Soon),
+            Ok(_) if self.lease.is_retired && self.level >= SOON_LEVEL => {
+                Some(HandOverOutcome::Soon)
+            }
             // A grantor whose lease has ended can't tell which checkouts still run here: other
             // nodes may have taken them over.
             Ok(_) if self.no_lease_reason(now).is_some() => Some(HandOverOutcome::NotNow),
@@ -109,7 +115,8 @@ impl Grantor {
     /// Answers the requests whose commit is slow. Their checkouts keep departing, and the other node
     /// finds them in a later view.
     pub(crate) fn answer_slow_hand_overs(&mut self, now: Now) {
-        let outcome = if self.has_claims { HandOverOutcome::Soon } else { HandOverOutcome::NotNow };
+        let outcome =
+            if self.level >= SOON_LEVEL { HandOverOutcome::Soon } else { HandOverOutcome::NotNow };
         while let Some((_, id)) =
             self.outgoing_moves.answers_due.pop_front_if(|(at, _)| *at <= now.steady)
         {
@@ -131,8 +138,8 @@ impl Grantor {
     ) -> Option<HandOverOutcome> {
         let id = receipt.checkout;
         self.resume_on_superseded_lines(now, &receipt);
-        self.claim_inherited(now, &receipt);
-        self.claim_after_move(now, &receipt);
+        self.inherit_call(now, &receipt);
+        self.inherit_moved_call(now, &receipt);
         // A checkout that is not in the table has certainly ended only if this node granted it
         // under the current lease and has not handed it over (`has_ended_here`).
         if self.checkouts.get(id).is_none() && !self.has_ended_here(&receipt) {
@@ -145,7 +152,10 @@ impl Grantor {
             .checkouts
             .get(id)
             .is_some_and(|checkout| self.is_reclaimed_in_error(&receipt, &checkout.lines));
-        if is_in_doubt || self.inheritance.is_unproven(id) || self.reclaim_frozen_lines(id) {
+        if is_in_doubt
+            || self.unlimited.inheritance.is_unproven(id)
+            || self.reclaim_frozen_lines(id)
+        {
             return Some(HandOverOutcome::NotNow);
         }
         let Some(checkout) = self.checkouts.get_mut(id) else {
@@ -232,9 +242,9 @@ impl Grantor {
             let renewed_at = checkout.renewed_at;
             self.count_time(&receipt, &lines, renewed_at, requested_at);
         }
-        self.meter.time_before_move.remove(&id);
-        self.stale_copies.forget_grant(id);
-        self.counters.handed_over += 1;
+        self.billing.meter.time_before_move.remove(&id);
+        self.observed.stale_copies.forget_grant(id);
+        self.observed.counters.handed_over += 1;
         let forget_at = self.catalog.old_receipts_expired_at(now.steady);
         // The ledger keeps a *forwarding record* whenever a checkout's units move, so that old
         // receipts still lead to them. Suppose this checkout came from another node, and its units

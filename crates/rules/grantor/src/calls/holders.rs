@@ -46,7 +46,7 @@ impl Grantor {
     /// during the whole scan appears in exactly one page.
     #[must_use]
     pub fn read_checkout_page(&self, now: Moment, from: usize) -> CheckoutPage {
-        let clock_ms = self.ledger_clock.read(now).unwrap_or(0);
+        let clock_ms = self.tenants.ledger_clock.read(now).unwrap_or(0);
         let (records, next) = self.checkouts.page(from, MAX_RECORDS_PER_PAGE);
         let running = records.filter(|checkout| checkout.usage.is_in_use());
         let checkouts = running.map(|checkout| RunningCheckout {

@@ -44,9 +44,10 @@ use leasehold_messages::{Denial, DenialKind, HandOverOutcome, PeerRequest, Respo
 use leasehold_types::limits::LINES_PER_RECEIPT_MAX;
 use leasehold_types::sdk_contract::RENEWALS_PER_TTL;
 
-use crate::calls::checkout_moves::{CheckoutMove, MovePhase, SourceNode};
-use crate::calls::checkout_table::{CheckoutOrigin, CheckoutState, CheckoutUsage};
-use crate::calls::engine_requests::RenewalInput;
+use crate::calls::checkout_moves::{CheckoutMove, SourceNode};
+use crate::calls::checkout_table::CheckoutOrigin;
+use crate::calls::renewals::RenewalInput;
+use crate::calls::states::{CheckoutState, CheckoutUsage, MovePhase};
 use crate::lease::granting_right::GrantingRight;
 use crate::message::{EngineUsage, GrantorResponse};
 use crate::receipt::{Receipt, ReceiptLine, ReceiptLines};
@@ -362,7 +363,7 @@ impl Grantor {
             }
             // Record the checkout even if it has ended here or no request waits for it any longer.
             // Its engine may have continued at another node, and still use these units.
-            self.counters.reclaimed += 1;
+            self.observed.counters.reclaimed += 1;
             self.record_moved_checkout(now, id, tag, lines, Vec::new());
             self.schedule_merge(now, id);
             lines = excess;
@@ -531,12 +532,12 @@ impl Grantor {
                 self.moves.get(*id).filter(|waiting| waiting.phase == MovePhase::Arriving);
             if let Some(receipt) = arriving.map(|waiting| waiting.receipt.clone())
                 && !self.resume_on_superseded_lines(now, &receipt)
-                && !self.claim_after_move(now, &receipt)
+                && !self.inherit_moved_call(now, &receipt)
             {
                 // A receipt from before a switch of pools leads here, although the call has moved on.
                 if self.outgoing_moves.departed.contains(*id) && !self.has_pending_checkin(*id) {
                     self.abort_move(*id, &DenialKind::NotReady.into());
-                } else if now.steady < self.inheritance.unsettled_until
+                } else if now.steady < self.unlimited.inheritance.unsettled_until
                     && !self.has_pending_checkin(*id)
                 {
                     self.start_substitution(*id, None);

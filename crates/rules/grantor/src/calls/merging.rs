@@ -20,8 +20,8 @@ use leasehold_ledger::id::{AllocationId, CheckoutId};
 use leasehold_ledger::time::{Moment, Now};
 
 use crate::Grantor;
-use crate::calls::checkout_table::CheckoutState;
 use crate::calls::hand_over::{ExpiringCheckoutSet, to_allocation_lines};
+use crate::calls::states::CheckoutState;
 use crate::receipt::{ReceiptLine, ReceiptLines};
 
 /// A checkout's forwarding records may exist for this long after the checkout's old receipts have

@@ -1,5 +1,5 @@
 //! The life cycle of checkouts, the grants of license units that engines hold for their phone
-//! calls: how they are granted, renewed, moved between nodes and ended.
+//! calls: how they are granted, renewed, moved between nodes and ended. Begin with `states` and `renewals`.
 
 pub(super) mod check_in;
 pub(super) mod checkout_moves;
@@ -14,8 +14,10 @@ pub(super) mod merging;
 mod paged_slab;
 mod partial_reclaims;
 mod pool_switch;
+pub(super) mod renewals;
 mod sharded_index;
 pub(super) mod slow_moves;
 pub(crate) mod stale_copies;
+pub(super) mod states;
 mod substitution;
 mod validation;

@@ -14,7 +14,7 @@ use leasehold_ledger::id::{CheckoutId, FeatureId};
 use leasehold_ledger::time::Moment;
 
 use crate::Grantor;
-use crate::calls::checkout_table::CheckoutState;
+use crate::calls::states::CheckoutState;
 use crate::lease::granting_right::GrantingRight;
 use crate::receipt::ReceiptLine;
 

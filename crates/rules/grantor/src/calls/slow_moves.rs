@@ -21,8 +21,9 @@ use leasehold_ledger::time::{Moment, Now};
 use leasehold_types::limits::ACTIONS_PER_OPERATION_MAX;
 
 use crate::Grantor;
-use crate::calls::checkout_moves::{CheckoutMove, MovePhase, SourceNode};
+use crate::calls::checkout_moves::{CheckoutMove, SourceNode};
 use crate::calls::hand_over::{ExpiringCheckoutSet, to_allocation_lines};
+use crate::calls::states::MovePhase;
 
 /// How long an attempt is remembered: enough for an engine to ask the other nodes and come back.
 pub(crate) const RETRY_MEMORY_MS: u64 = 8_000;

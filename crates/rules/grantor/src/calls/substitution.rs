@@ -20,7 +20,8 @@ use leasehold_ledger::time::{Moment, Now};
 use leasehold_messages::{Denial, DenialKind, FeatureUnits};
 
 use crate::Grantor;
-use crate::calls::checkout_moves::{MovePhase, SourceNode, SubstituteUnits};
+use crate::calls::checkout_moves::{SourceNode, SubstituteUnits};
+use crate::calls::states::MovePhase;
 use crate::queue::wait_queue::{Waiter, WaiterKind};
 use crate::receipt::{ReceiptLine, ReceiptLines};
 use crate::tenants::reserved_parts::PoolReach;
@@ -61,7 +62,8 @@ impl Grantor {
         if self.moves.get(id).is_some_and(|checkout_move| checkout_move.has_call_ended) {
             return self.abort_move(id, &DenialKind::ReceiptExpired.into());
         }
-        if self.outgoing_moves.departed.contains(id) && self.autonomy.isolation.is_none() {
+        if self.outgoing_moves.departed.contains(id) && self.unlimited.autonomy.isolation.is_none()
+        {
             // The checkout ran here on some allocation A, and recently moved to node X. So the
             // ledger redirects this checkout from A to X. The substitute units might come from A
             // again, and the ledger would then wrongly redirect the new receipt to X, too.
@@ -110,7 +112,7 @@ impl Grantor {
     /// Whether this node uses more than half of an equal share of the pool, or of the tenant's cap.
     fn is_busy(&self, tenant: TenantId, pool: PoolId) -> bool {
         let is_pool_busy = self.catalog.spec(pool).is_some_and(|spec| {
-            self.activity.in_use(pool.whole()) > self.idle_limit(spec.entitled)
+            self.observed.activity.in_use(pool.whole()) > self.idle_limit(spec.entitled)
         });
         is_pool_busy || self.is_cap_busy(tenant, pool)
     }
@@ -163,7 +165,7 @@ impl Grantor {
             lines.iter().for_each(|line| self.release_line(now, line));
             return;
         };
-        self.counters.substituted += 1;
+        self.observed.counters.substituted += 1;
         let reclaimable = match self.moves.get(id).map(|checkout_move| &checkout_move.phase) {
             Some(MovePhase::AwaitingSubstitute { reclaimable, .. }) => reclaimable.clone(),
             Some(_) | None => Vec::new(),

@@ -9,6 +9,7 @@
 //! *ledger*, the Raft-replicated state machine. [`Grantor::on_view`] applies it. The timings, such
 //! as the lease duration, come from the *catalog*, the ledger's cluster-wide configuration.
 
+use leasehold_ledger::Level;
 use leasehold_ledger::command::Command;
 use leasehold_ledger::id::Epoch;
 use leasehold_ledger::time::{Moment, Now, Timings};
@@ -296,12 +297,10 @@ impl Grantor {
     pub(crate) fn on_lease_ended(&mut self, now: Now) {
         self.lease.close(now.steady);
         self.balances.clear();
-        self.inheritance.clear();
-        self.permits = Default::default();
-        self.tenants_in_use = Default::default();
-        self.activity.drop_calls(now.steady);
-        self.stale_copies = Default::default();
-        self.meter.time_before_move.clear();
+        self.unlimited.inheritance.clear();
+        self.tenants.drop_calls();
+        self.observed.drop_calls(now.steady);
+        self.billing.meter.time_before_move.clear();
         // A large table takes long to free, so the caller does that: see `take_discarded`.
         let checkouts = std::mem::take(&mut self.checkouts);
         self.discarded_checkouts = checkouts.is_large().then_some(checkouts);
@@ -419,7 +418,7 @@ impl Grantor {
         if let Some((epoch, seq, last_answered_seq)) = self.lease.local.record_sent(now, &timings) {
             let since = self.lease.synced_version;
             let report = Box::new(report);
-            self.autonomy.on_heartbeat_sent(epoch, seq);
+            self.unlimited.autonomy.on_heartbeat_sent(epoch, seq);
             self.send_to_leader(
                 now.steady,
                 PeerRequest::Heartbeat { epoch, seq, last_answered_seq, since, report },
@@ -442,14 +441,15 @@ impl Grantor {
             Some(response) if response.live => {
                 self.lease.local.record_response(seq);
                 if response.is_renewed {
-                    self.autonomy
+                    self.unlimited
+                        .autonomy
                         .on_heartbeat_committed((epoch, seq), response.view.catalog_version);
                 }
                 if let Some(sent_at) = self.lease.local.sent_at(seq) {
                     self.operations.on_leader_answered(now.steady, sent_at);
                     self.forget_scarcity_of_tenants();
                     if let Some(clock_ms) = response.view.clock_ms.filter(|_| response.is_renewed) {
-                        self.ledger_clock.correct(now.steady, sent_at, clock_ms);
+                        self.tenants.ledger_clock.correct(now.steady, sent_at, clock_ms);
                     }
                 }
                 // While this node was isolated, the ledger may have frozen some of its units, so
@@ -487,9 +487,11 @@ impl Grantor {
         if view.version < self.lease.newest_view_version {
             return;
         }
-        self.has_claims |= view.has_claims;
+        if view.has_level_4 {
+            self.level = Level(4);
+        }
         self.lease.apply_view(now.steady, view);
-        self.autonomy.apply_view(now.steady, view);
+        self.unlimited.autonomy.apply_view(now.steady, view);
         self.forget_counted_activations(now.steady);
         let Some(epoch) = self.lease.epoch() else {
             return self.apply_view_without_lease(now, view);

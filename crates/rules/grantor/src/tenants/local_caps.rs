@@ -24,13 +24,13 @@ impl Grantor {
     /// Runs with each tick.
     pub(crate) fn review_local_caps(&mut self, now: Moment) {
         if self.catalog.is_resident_backup_in_use() {
-            self.permits.doubled_until = Some(self.catalog.held_until(now));
+            self.tenants.permits.doubled_until = Some(self.catalog.held_until(now));
         }
-        self.permits.doubled_until.take_if(|until| *until <= now);
+        self.tenants.permits.doubled_until.take_if(|until| *until <= now);
         let is_silent = !self.lease.has_leader(now, self.catalog.timings());
         let was_silent = std::mem::replace(&mut self.lease.is_leader_silent, is_silent);
         if is_silent && !was_silent {
-            self.permit_queue.schedule_serving_all(now);
+            self.tenants.permit_queue.schedule_serving_all(now);
         }
     }
 
@@ -40,7 +40,7 @@ impl Grantor {
         let is_local = match right {
             GrantingRight::Leased => {
                 self.lease.is_leader_silent
-                    || self.permits.doubled_until.is_some()
+                    || self.tenants.permits.doubled_until.is_some()
                     || has_silent_holder()
             }
             GrantingRight::Isolated { .. } => true,
@@ -105,7 +105,7 @@ impl Grantor {
         let policy = self.catalog.policy();
         // A call that has changed sites leaves its checkout here until that expires. Only a strict cap counts it.
         let used = if policy.is_soft_cap(pool) {
-            self.sum_under_cap(pool, &[&self.tenants_in_use])
+            self.sum_under_cap(pool, &[&self.tenants.in_use])
         } else {
             self.units_under_cap(pool)
         };

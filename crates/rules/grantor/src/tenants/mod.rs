@@ -25,7 +25,6 @@ use leasehold_ledger::time::{Moment, Now};
 use leasehold_messages::{Denial, DenialKind, FeatureUnits, PolicyReport, ResponseTicket};
 use leasehold_types::limits::REPORTED_TENANT_POOLS_MAX;
 
-use crate::calls::checkout_table::CheckoutOrigin;
 use crate::message::CheckoutItem;
 use crate::queue::wait_queue::{Waiter, WaiterKind};
 use crate::receipt::{Receipt, ReceiptLine};
@@ -33,6 +32,28 @@ use crate::{Bearer, EngineProcess, EngineSlot, Grantor};
 
 /// How far one node's estimate of the ledger's clock may be ahead of another's.
 const MAX_CLOCK_LEAD_S: u32 = 10;
+
+/// What the grantor keeps for tenants.
+#[derive(Debug, Default)]
+pub(crate) struct TenantState {
+    /// The permits of caps that this node holds.
+    pub(crate) permits: permits::PermitAccount,
+    /// The requests that wait for permits.
+    pub(crate) permit_queue: permit_queue::PermitQueue,
+    /// For operators. Unlike the counts for caps, it has no units that are only held back.
+    pub(crate) in_use: tenant_units::TenantUnits,
+    /// Gives calls their start and their age.
+    pub(crate) ledger_clock: ledger_clock::LedgerClock,
+    pub(crate) recent_requests: recent_requests::RecentRequests,
+}
+
+impl TenantState {
+    /// The lease has ended, and the permits and calls with it.
+    pub(crate) fn drop_calls(&mut self) {
+        self.permits = permits::PermitAccount::default();
+        self.in_use = tenant_units::TenantUnits::default();
+    }
+}
 
 impl Grantor {
     /// Like [`Grantor::handle_checkout`], for a running call whose checkout has expired. An evicted
@@ -104,7 +125,7 @@ impl Grantor {
     /// Fills in what a tag lacks. A call with an unknown start begins now. So does one that seems to
     /// begin in the future: an isolated node dated it while the ledger's clock had no leader.
     pub(crate) fn complete_tag(&self, now: Moment, client: ClientId, tag: CallTag) -> CallTag {
-        let started_s = match self.ledger_clock.read(now).map(CallTag::second_after) {
+        let started_s = match self.tenants.ledger_clock.read(now).map(CallTag::second_after) {
             Some(now_s)
                 if !(1..=now_s.saturating_add(MAX_CLOCK_LEAD_S)).contains(&tag.started_s) =>
             {
@@ -154,20 +175,10 @@ impl Grantor {
             return Some(PolicyRule::Evicted);
         }
         let max_ms = u64::from(self.catalog.max_duration_s(tag.tenant)?) * 1_000;
-        let age_ms = tag.age_ms(self.ledger_clock.read(now)?)?;
+        let age_ms = tag.age_ms(self.tenants.ledger_clock.read(now)?)?;
         let is_dated_here = self.checkouts.has_granted(self.receipt_epoch(), id);
-        let is_certain = is_dated_here || self.ledger_clock.can_tell_age(tag);
+        let is_certain = is_dated_here || self.tenants.ledger_clock.can_tell_age(tag);
         (age_ms > max_ms && is_certain).then_some(PolicyRule::TooOld)
-    }
-
-    pub(crate) fn is_record_complete(
-        &self,
-        now: Moment,
-        origin: &CheckoutOrigin,
-        receipt: &Receipt,
-    ) -> bool {
-        origin.client == receipt.client
-            && origin.tag == self.complete_tag(now, receipt.client, origin.tag)
     }
 
     /// Completes the record of a running checkout from its receipt. The record lacks the client if
@@ -176,8 +187,11 @@ impl Grantor {
         let Some(checkout) = self.checkouts.get(receipt.checkout) else { return };
         let known = checkout.origin.tag;
         let tag = self.complete_tag(now, receipt.client, known);
+        if checkout.origin.client == receipt.client && tag == known {
+            return;
+        }
         if tag.tenant != known.tenant && checkout.usage.is_in_use() {
-            self.tenants_in_use.add(tag.tenant, &checkout.lines);
+            self.tenants.in_use.add(tag.tenant, &checkout.lines);
         }
         self.checkouts.set_owner(receipt.checkout, receipt.client, tag);
         self.review_permits_of(now, receipt.checkout);
@@ -188,7 +202,7 @@ impl Grantor {
         if !had_policy {
             let policy = self.catalog.policy();
             let default_tenant = |client| policy.default_tenant(client);
-            self.checkouts.assign_tenants(default_tenant, &mut self.tenants_in_use);
+            self.checkouts.assign_tenants(default_tenant, &mut self.tenants.in_use);
         }
         // The engine retries a request that has lost its access, and then gets the reason.
         let has_lost_access = |grantor: &Self, waiter: &Waiter| match waiter.kind {
@@ -201,7 +215,7 @@ impl Grantor {
         for id in without_access.map(|(id, _)| id).collect::<Vec<_>>() {
             self.deny_waiter(now, id, DenialKind::NotReady.into());
         }
-        for waiter in self.permit_queue.take_all() {
+        for waiter in self.tenants.permit_queue.take_all() {
             if has_lost_access(self, &waiter) {
                 self.deny_removed_waiter(now, waiter, DenialKind::NotReady.into());
             } else {
@@ -213,15 +227,16 @@ impl Grantor {
     pub(crate) fn policy_report(&self) -> PolicyReport {
         let parts = self.catalog.reserved_parts().keys();
         let free_reserved = parts.map(|part| (*part, self.balances.free(*part)));
-        let free_permits = self.permits.unbalanced().map(|pool| (pool, self.free_permits(pool)));
+        let free_permits =
+            self.tenants.permits.unbalanced().map(|pool| (pool, self.free_permits(pool)));
         let is_counted = !self.is_waiting_for_claims()
-            && self.permits.unbalanced().all(|pool| self.missing_permits(pool) == 0);
+            && self.tenants.permits.unbalanced().all(|pool| self.missing_permits(pool) == 0);
         PolicyReport {
             confirmed_revision: if is_counted { self.catalog.policy().revision() } else { 0 },
             free: free_reserved.chain(free_permits).filter(|(_, free)| *free > 0).collect(),
             borrowed: self.borrowed_units(),
-            undeclared: self.recent_requests.undeclared(),
-            in_use: self.tenants_in_use.iter().take(REPORTED_TENANT_POOLS_MAX).collect(),
+            undeclared: self.tenants.recent_requests.undeclared(),
+            in_use: self.tenants.in_use.iter().take(REPORTED_TENANT_POOLS_MAX).collect(),
         }
     }
 }
@@ -237,7 +252,7 @@ mod tests {
         let site = "east".parse().unwrap();
         let mut grantor =
             Grantor::new(GrantorConfig { node: NodeId(1), site, max_units_per_client: None });
-        grantor.ledger_clock.correct(Moment(0), Moment(0), 99_000);
+        grantor.tenants.ledger_clock.correct(Moment(0), Moment(0), 99_000);
         for (started_s, expected) in [(0, 100), (5, 5), (101, 101), (7_200, 100)] {
             let tag = CallTag { started_s, ..CallTag::default() };
             assert_eq!(grantor.complete_tag(Moment(0), ClientId(1), tag).started_s, expected);

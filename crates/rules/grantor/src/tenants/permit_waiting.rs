@@ -27,30 +27,30 @@ impl Grantor {
         let caps = self.catalog.policy().caps();
         let is_full = |pool: &PoolId| {
             let cap = caps.get(pool).map_or(0, |cap| cap.units.get());
-            !self.permit_queue.has_room(*pool, cap, needs.len() == 1)
+            !self.tenants.permit_queue.has_room(*pool, cap, needs.len() == 1)
         };
         if let Some(pool) = needs.iter().map(|(pool, _)| *pool).find(is_full) {
-            let shortage = self.permit_queue.shortage_since(pool, Moment::default());
+            let shortage = self.tenants.permit_queue.shortage_since(pool, Moment::default());
             let denial = self.cap_denial(&waiter, pool, shortage.unwrap_or_default());
             let denial = self.soften_catalog_denial(now, denial);
             self.deny_removed_waiter(now, waiter, denial);
         } else if needs.is_empty() {
             self.wait_for_licenses(now, waiter);
         } else {
-            self.permit_queue.push(now.steady, waiter, needs);
+            self.tenants.permit_queue.push(now.steady, waiter, needs);
         }
     }
 
     pub(crate) fn serve_permit_queues(&mut self, now: Now, right: GrantingRight) {
-        while let Some(pool) = self.permit_queue.take_cap_to_serve() {
+        while let Some(pool) = self.tenants.permit_queue.take_cap_to_serve() {
             self.yield_permits_to_longer_wait(now.steady, right, pool);
             let mut position = 0;
             while self.grantable_permits(right, pool) > 0
-                && let Some(id) = self.permit_queue.next_in(pool, position)
+                && let Some(id) = self.tenants.permit_queue.next_in(pool, position)
             {
                 position = id;
                 if self.lacking_caps(right, id).next().is_none()
-                    && let Some(waiter) = self.permit_queue.remove(id)
+                    && let Some(waiter) = self.tenants.permit_queue.remove(id)
                     && let Some(waiter) = self.serve_at_once(now, waiter)
                 {
                     if self.is_cut_off(now, right) {
@@ -66,8 +66,8 @@ impl Grantor {
     /// Gives free permits to a request at another node that has waited much longer.
     fn yield_permits_to_longer_wait(&mut self, now: Moment, right: GrantingRight, pool: PoolId) {
         let Some(remote_ms) = self.headroom.remote_wait_ms(now, pool) else { return };
-        if has_priority_over(remote_ms, self.permit_queue.waited_ms(now, pool))
-            && !self.permits.has_grown_recently(now, pool)
+        if has_priority_over(remote_ms, self.tenants.permit_queue.waited_ms(now, pool))
+            && !self.tenants.permits.has_grown_recently(now, pool)
         {
             self.headroom.yield_to_remote_waiters(pool, self.grantable_permits(right, pool));
         }
@@ -75,7 +75,7 @@ impl Grantor {
 
     /// The caps of which too few permits are free for a waiting request.
     fn lacking_caps(&self, right: GrantingRight, id: WaiterId) -> impl Iterator<Item = PoolId> {
-        let needs = self.permit_queue.get(id).into_iter().flat_map(|(_, needs)| needs);
+        let needs = self.tenants.permit_queue.get(id).into_iter().flat_map(|(_, needs)| needs);
         needs
             .filter(move |(pool, units)| self.grantable_permits(right, *pool) < *units)
             .map(|(pool, _)| *pool)
@@ -89,9 +89,9 @@ impl Grantor {
     ) {
         let limit = requests.len() + MAX_PERMIT_REQUESTS;
         while requests.len() < limit
-            && let Some(pool) = self.permit_queue.take_due_poll(now)
+            && let Some(pool) = self.tenants.permit_queue.take_due_poll(now)
         {
-            self.permit_queue.poll_by(now + POLL_INTERVAL_MS, pool);
+            self.tenants.permit_queue.poll_by(now + POLL_INTERVAL_MS, pool);
             let Some(cap) = self.catalog.policy().caps().get(&pool) else { continue };
             let free = self.grantable_permits(GrantingRight::Leased, pool);
             let needed_units = self.permits_worth_drawing(pool).saturating_sub(free);
@@ -100,7 +100,7 @@ impl Grantor {
                     pools: vec![pool],
                     needed_units,
                     headroom_units: self.idle_limit(cap.units).div_ceil(2),
-                    waited_ms: self.permit_queue.waited_ms(now, pool),
+                    waited_ms: self.tenants.permit_queue.waited_ms(now, pool),
                 });
             }
         }
@@ -109,12 +109,13 @@ impl Grantor {
     /// The permits that requests wait for. One that is stuck at a full cap asks only for that cap,
     /// so that it keeps no permits of its other caps from calls that could use them.
     fn permits_worth_drawing(&self, pool: PoolId) -> u64 {
-        let is_full = |cap: &PoolId| self.permit_queue.shortage_since(*cap, Moment(0)).is_some();
-        let stuck = self.permit_queue.of_several_caps(pool).filter(|(id, _)| {
+        let is_full =
+            |cap: &PoolId| self.tenants.permit_queue.shortage_since(*cap, Moment(0)).is_some();
+        let stuck = self.tenants.permit_queue.of_several_caps(pool).filter(|(id, _)| {
             let mut lacking = self.lacking_caps(GrantingRight::Leased, *id);
             lacking.find(is_full).is_some_and(|full| full != pool)
         });
-        self.permit_queue.units_wanted(pool) - stuck.map(|(_, units)| units).sum::<u64>()
+        self.tenants.permit_queue.units_wanted(pool) - stuck.map(|(_, units)| units).sum::<u64>()
     }
 
     /// Records the leader's results for permits. Call this before the view that came with them is
@@ -125,26 +126,26 @@ impl Grantor {
         requests: &[AllocationRequest],
         results: &[AllocationResult],
     ) {
-        let asked_at = self.permit_queue.asked_at();
+        let asked_at = self.tenants.permit_queue.asked_at();
         for (pool, result) in results_by_cap(requests, results) {
             self.review_cap(now, pool);
             let poll_at = match result {
                 AllocationResult::Fulfilled => Some(now),
                 AllocationResult::Recalling(breakdown) => {
-                    self.permit_queue.record_shortage(pool, breakdown);
+                    self.tenants.permit_queue.record_shortage(pool, breakdown);
                     Some(asked_at + POLL_AFTER_RECALL_MS)
                 }
                 AllocationResult::Exhausted(breakdown) => {
-                    self.permit_queue.record_shortage(pool, breakdown);
-                    let no_wait = self.permit_queue.no_wait_in(pool).into_iter();
-                    let waiters = no_wait.filter_map(|id| self.permit_queue.get(id));
+                    self.tenants.permit_queue.record_shortage(pool, breakdown);
+                    let no_wait = self.tenants.permit_queue.no_wait_in(pool).into_iter();
+                    let waiters = no_wait.filter_map(|id| self.tenants.permit_queue.get(id));
                     waiters.map(|(waiter, _)| certain_at(waiter)).find(|at| *at > asked_at)
                 }
                 // The cap is gone, as the next catalog will say.
                 AllocationResult::NotServed => None,
             };
             if let Some(poll_at) = poll_at {
-                self.permit_queue.poll_by(poll_at.max(now), pool);
+                self.tenants.permit_queue.poll_by(poll_at.max(now), pool);
             }
         }
     }
@@ -160,11 +161,11 @@ impl Grantor {
             if !matches!(result, AllocationResult::Exhausted(_)) {
                 continue;
             }
-            for id in self.permit_queue.no_wait_in(pool) {
+            for id in self.tenants.permit_queue.no_wait_in(pool) {
                 if self.lacking_caps(GrantingRight::Leased, id).any(|lacking| lacking == pool)
-                    && let Some((waiter, _)) = self.permit_queue.get(id)
+                    && let Some((waiter, _)) = self.tenants.permit_queue.get(id)
                     && let Some(shortage) =
-                        self.permit_queue.shortage_since(pool, certain_at(waiter))
+                        self.tenants.permit_queue.shortage_since(pool, certain_at(waiter))
                 {
                     let denial = self.cap_denial(waiter, pool, shortage);
                     self.deny_permit_waiter(now, id, denial);
@@ -174,10 +175,11 @@ impl Grantor {
     }
 
     pub(crate) fn time_out_permit_waiters(&mut self, now: Now) {
-        while let Some(id) = self.permit_queue.first_overdue(now.steady) {
+        while let Some(id) = self.tenants.permit_queue.first_overdue(now.steady) {
             let at_cap = self.lacking_caps(GrantingRight::Leased, id).find_map(|pool| {
-                let (waiter, _) = self.permit_queue.get(id)?;
-                let shortage = self.permit_queue.shortage_since(pool, waiter.waiting_since)?;
+                let (waiter, _) = self.tenants.permit_queue.get(id)?;
+                let shortage =
+                    self.tenants.permit_queue.shortage_since(pool, waiter.waiting_since)?;
                 Some(self.cap_denial(waiter, pool, shortage))
             });
             let denial = at_cap.unwrap_or_else(|| self.unanswered_reason(now).into());
@@ -186,13 +188,13 @@ impl Grantor {
     }
 
     pub(crate) fn deny_permit_waiters(&mut self, now: Now, reason: DenialKind) {
-        for waiter in self.permit_queue.take_all() {
+        for waiter in self.tenants.permit_queue.take_all() {
             self.deny_removed_waiter(now, waiter, reason.into());
         }
     }
 
     fn deny_permit_waiter(&mut self, now: Now, id: WaiterId, denial: Denial) {
-        if let Some(waiter) = self.permit_queue.remove(id) {
+        if let Some(waiter) = self.tenants.permit_queue.remove(id) {
             self.deny_removed_waiter(now, waiter, self.soften_allocation_denial(denial));
         }
     }
@@ -204,7 +206,7 @@ impl Grantor {
                 Some(self.cap_denial(
                     waiter,
                     *pool,
-                    self.permit_queue.shortage_since(*pool, Moment(0))?,
+                    self.tenants.permit_queue.shortage_since(*pool, Moment(0))?,
                 ))
             });
         denial.unwrap_or_else(|| PolicyRule::CapReached.into())

@@ -140,7 +140,7 @@ impl Grantor {
     ) -> bool {
         tenant == TenantId::NONE
             || self.permit_needs(tenant, lines).into_iter().all(|(pool, units)| {
-                let ahead = self.permit_queue.units_wanted(pool);
+                let ahead = self.tenants.permit_queue.units_wanted(pool);
                 self.grantable_permits(right, pool) >= units.saturating_add(ahead)
             })
     }
@@ -175,7 +175,7 @@ impl Grantor {
 
     fn may_use_permits(&self, right: GrantingRight, pool: PoolId) -> bool {
         !self.headroom.is_overdrawn(pool)
-            && self.may_grant(right, self.permits.get(pool).autonomy_ms)
+            && self.may_grant(right, self.tenants.permits.get(pool).autonomy_ms)
     }
 
     /// 0 if the catalog does not have the cap, because then it is unknown which calls count.
@@ -191,16 +191,19 @@ impl Grantor {
     }
 
     fn unused_permits(&self, pool: PoolId) -> u64 {
-        self.permits.staying(pool).saturating_sub(self.units_under_cap(pool))
+        self.tenants.permits.staying(pool).saturating_sub(self.units_under_cap(pool))
     }
 
     pub(super) fn missing_permits(&self, pool: PoolId) -> u64 {
-        self.units_under_cap(pool).saturating_sub(self.permits.staying(pool))
+        self.units_under_cap(pool).saturating_sub(self.tenants.permits.staying(pool))
     }
 
     /// The units of this node's checkouts that count toward a cap.
     pub(super) fn units_under_cap(&self, pool: PoolId) -> u64 {
-        self.sum_under_cap(pool, &[self.checkouts.by_tenant(), &self.permits.doubtful_units])
+        self.sum_under_cap(
+            pool,
+            &[self.checkouts.by_tenant(), &self.tenants.permits.doubtful_units],
+        )
     }
 
     /// The units in `accounts` that count toward a cap. In doubt, a unit counts.
@@ -224,12 +227,12 @@ impl Grantor {
     fn caps_in_use(&self) -> BTreeSet<PoolId> {
         let running = self.checkouts.by_tenant().iter();
         let pools = running.filter_map(|(tenant, pool, _)| self.permit_pool_for(tenant, pool));
-        pools.chain(self.permits.held.keys().copied()).collect()
+        pools.chain(self.tenants.permits.held.keys().copied()).collect()
     }
 
     fn is_balanced(&self, pool: PoolId) -> bool {
-        self.permits.get(pool).units == self.units_under_cap(pool)
-            && !self.permits.returning.contains_key(&pool)
+        self.tenants.permits.get(pool).units == self.units_under_cap(pool)
+            && !self.tenants.permits.returning.contains_key(&pool)
     }
 
     /// How many free units of a cap or a reserved part of this size a node keeps. Half of them stay
@@ -247,22 +250,22 @@ impl Grantor {
 
     /// Free permits, except those that have just arrived for requests that wait here.
     pub(crate) fn recallable_permits(&self, now: Moment, pool: PoolId) -> u64 {
-        let is_new = self.permits.has_grown_recently(now, pool);
-        let wanted = if is_new { self.permit_queue.units_wanted(pool) } else { 0 };
+        let is_new = self.tenants.permits.has_grown_recently(now, pool);
+        let wanted = if is_new { self.tenants.permit_queue.units_wanted(pool) } else { 0 };
         self.free_permits(pool).saturating_sub(wanted)
     }
 
     pub(crate) fn apply_permit_view(&mut self, now: Moment, view: &NodeView) {
-        for pool in self.permits.apply_view(now, view, self.operations.is_idle()) {
+        for pool in self.tenants.permits.apply_view(now, view, self.operations.is_idle()) {
             self.review_cap(now, pool);
         }
     }
 
     /// Records that the free permits of a cap have changed.
     pub(crate) fn review_cap(&mut self, now: Moment, pool: PoolId) {
-        self.permits.to_review.entry(pool).or_insert(now);
-        self.permits.unbalanced.insert(pool);
-        self.permit_queue.schedule_serving(now, pool);
+        self.tenants.permits.to_review.entry(pool).or_insert(now);
+        self.tenants.permits.unbalanced.insert(pool);
+        self.tenants.permit_queue.schedule_serving(now, pool);
     }
 
     pub(crate) fn review_permits(&mut self, now: Moment, tenant: TenantId, lines: &[ReceiptLine]) {
@@ -297,18 +300,18 @@ impl Grantor {
     /// Runs with each heartbeat.
     pub(crate) fn review_unbalanced_permits(&mut self, now: Moment) {
         while let Some((_, tenant, lines)) =
-            self.permits.doubtful.pop_front_if(|(until, ..)| *until <= now)
+            self.tenants.permits.doubtful.pop_front_if(|(until, ..)| *until <= now)
         {
-            self.permits.doubtful_units.subtract(tenant, &lines);
+            self.tenants.permits.doubtful_units.subtract(tenant, &lines);
             self.review_permits(now, tenant, &lines);
         }
-        for pool in std::mem::take(&mut self.permits.unbalanced) {
+        for pool in std::mem::take(&mut self.tenants.permits.unbalanced) {
             if !self.is_balanced(pool) {
                 self.review_cap(now, pool);
             }
         }
         debug_assert!(
-            (self.caps_in_use().difference(&self.permits.unbalanced))
+            (self.caps_in_use().difference(&self.tenants.permits.unbalanced))
                 .all(|pool| self.is_balanced(*pool)),
             "each change of a cap's permits or calls is reviewed"
         );
@@ -321,9 +324,9 @@ impl Grantor {
         let is_soft =
             || self.catalog.policy().rules(tenant).is_some_and(|rules| rules.has_soft_caps);
         if tenant != TenantId::NONE && self.are_permits_doubtful(receipt) && !is_soft() {
-            self.permits.doubtful_units.add(tenant, &receipt.lines);
+            self.tenants.permits.doubtful_units.add(tenant, &receipt.lines);
             let until = self.catalog.held_until(now);
-            self.permits.doubtful.push_back((until, tenant, receipt.lines.clone()));
+            self.tenants.permits.doubtful.push_back((until, tenant, receipt.lines.clone()));
             self.review_permits(now, tenant, &receipt.lines);
         }
     }
@@ -337,7 +340,7 @@ impl Grantor {
     ) -> Vec<AllocationAction> {
         let mut actions = Vec::new();
         while actions.len() < limit
-            && let Some((pool, changed_at)) = self.permits.to_review.pop_first()
+            && let Some((pool, changed_at)) = self.tenants.permits.to_review.pop_first()
         {
             let missing = Units::new(self.missing_permits(pool)).unwrap_or(Units::MAX);
             let recalled = self.headroom.take_recalled(pool);
@@ -348,8 +351,9 @@ impl Grantor {
                 actions.extend(self.start_permit_return(pool, recalled));
             } else if self.returnable_permits(pool, 0) > 0 {
                 let due_at = changed_at + RETURN_LINGER_MS;
-                self.permits.lingering.insert(pool);
-                self.permits.return_at = Some(self.permits.return_at.unwrap_or(due_at).min(due_at));
+                self.tenants.permits.lingering.insert(pool);
+                self.tenants.permits.return_at =
+                    Some(self.tenants.permits.return_at.unwrap_or(due_at).min(due_at));
             }
         }
         actions
@@ -364,16 +368,16 @@ impl Grantor {
         limit: usize,
     ) -> Vec<AllocationAction> {
         let mut actions = Vec::new();
-        if self.permits.return_at.is_none_or(|return_at| now < return_at && !is_sent) {
+        if self.tenants.permits.return_at.is_none_or(|return_at| now < return_at && !is_sent) {
             return actions;
         }
         while actions.len() < limit
-            && let Some(pool) = self.permits.lingering.pop_first()
+            && let Some(pool) = self.tenants.permits.lingering.pop_first()
         {
             actions.extend(self.start_permit_return(pool, 0));
         }
-        if self.permits.lingering.is_empty() {
-            self.permits.return_at = None;
+        if self.tenants.permits.lingering.is_empty() {
+            self.tenants.permits.return_at = None;
         }
         actions
     }
@@ -381,8 +385,11 @@ impl Grantor {
     fn start_permit_return(&mut self, pool: PoolId, recalled: u64) -> Option<AllocationAction> {
         let units = Units::new(self.returnable_permits(pool, recalled)).ok();
         let units = units.filter(|units| !units.is_zero())?;
-        *self.permits.returning.entry(pool).or_default() += units.get();
-        Some(AllocationAction::Return { allocation: self.permits.get(pool).allocation, units })
+        *self.tenants.permits.returning.entry(pool).or_default() += units.get();
+        Some(AllocationAction::Return {
+            allocation: self.tenants.permits.get(pool).allocation,
+            units,
+        })
     }
 
     fn returnable_permits(&self, pool: PoolId, recalled: u64) -> u64 {
@@ -391,9 +398,9 @@ impl Grantor {
             return self.unused_permits(pool);
         }
         let free = self.free_permits(pool);
-        let idle = free.saturating_sub(self.permit_queue.units_wanted(pool));
+        let idle = free.saturating_sub(self.tenants.permit_queue.units_wanted(pool));
         let limit = self.idle_limit(cap.units);
-        let has_autonomy = self.permits.get(pool).autonomy_ms > 0;
+        let has_autonomy = self.tenants.permits.get(pool).autonomy_ms > 0;
         // Going down to half the limit spares the next check-in a commit.
         let excess = if idle > limit && !has_autonomy { idle - limit.div_ceil(2) } else { 0 };
         excess.max(recalled.min(free))
@@ -402,7 +409,7 @@ impl Grantor {
     /// For a lease that closes: the permits that running calls need, of each known cap.
     pub(crate) fn permits_in_use(&self) -> impl Iterator<Item = AllocationLine> {
         let caps = self.catalog.policy().caps();
-        let known = self.permits.held.iter().filter(|(pool, _)| caps.contains_key(pool));
+        let known = self.tenants.permits.held.iter().filter(|(pool, _)| caps.contains_key(pool));
         known.map(|(pool, held)| AllocationLine {
             allocation: held.allocation,
             units: Units::new(self.units_under_cap(*pool)).unwrap_or(Units::MAX),

@@ -39,19 +39,20 @@ pub(crate) struct RecentRequests {
 impl Grantor {
     #[must_use]
     pub fn recent_requests(&self, now: Moment) -> Vec<RecentRequest> {
-        let kinds = self.recent_requests.kinds.values();
+        let kinds = self.tenants.recent_requests.kinds.values();
         let requests = kinds
             .map(|(kind, at)| RecentRequest { kind: Arc::clone(kind), age_ms: now.since(*at) });
         requests.filter(|request| request.age_ms <= MAX_AGE_MS).collect()
     }
 
     pub(crate) fn remember_request(&mut self, now: Moment, item: &CheckoutItem, content_hash: u32) {
-        self.recent_requests.make_room();
-        let RecentRequests { kinds, undeclared } = &mut self.recent_requests;
+        self.tenants.recent_requests.make_room();
+        let RecentRequests { kinds, undeclared } = &mut self.tenants.recent_requests;
         let (kind, seen_at) = kinds.entry((item.client, content_hash)).or_insert_with(|| {
             let kind = RequestKind {
                 client: item.client,
                 client_name: self
+                    .observed
                     .engines
                     .get(item.engine)
                     .map(|engine| engine.name.clone())

@@ -204,7 +204,7 @@ impl Grantor {
         self.operations.retain_results(|pool| {
             pool.is_whole()
                 || parts.get(&pool).is_some_and(|part| waiting.contains(&part.tenant))
-                || self.permit_queue.units_wanted(pool) > 0
+                || self.tenants.permit_queue.units_wanted(pool) > 0
         });
     }
 

@@ -11,7 +11,7 @@ use leasehold_messages::{FeatureUnits, HandOverOutcome};
 
 use super::harness::*;
 use crate::GrantorInvariantError;
-use crate::calls::checkout_table::CheckoutState;
+use crate::calls::states::CheckoutState;
 use crate::message::GrantorResponse;
 use crate::receipt::ReceiptLine;
 

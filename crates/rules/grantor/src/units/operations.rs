@@ -28,8 +28,8 @@ use leasehold_messages::{
 use leasehold_types::limits::{ACTIONS_PER_OPERATION_MAX, RESERVATIONS_MAX, WAIT_MS_MAX};
 
 use crate::Grantor;
-use crate::calls::checkout_table::CheckoutState;
 use crate::calls::hand_over::to_allocation_lines;
+use crate::calls::states::CheckoutState;
 use crate::queue::wait_queue::{GroupDemand, WaiterId};
 use crate::tenants::reserved_parts::PoolScope;
 
@@ -54,7 +54,7 @@ impl Grantor {
                 }
             }
             // Without the permits whose commit is pending, the leader would report a full cap.
-            let coming = recallable + self.permits.returning(recall.pool);
+            let coming = recallable + self.tenants.permits.returning(recall.pool);
             if coming > 0 {
                 returning.push((recall.pool, coming));
             }
@@ -102,7 +102,7 @@ impl Grantor {
     /// requests.
     pub(crate) fn send_next_operation(&mut self, now: Now) {
         let Some(epoch) = self.lease.epoch() else { return };
-        if self.queue.has_freed_units() || self.permit_queue.needs_serving() {
+        if self.queue.has_freed_units() || self.tenants.permit_queue.needs_serving() {
             return;
         }
         // The response will contain only the changes after this ledger version.
@@ -371,7 +371,8 @@ impl Grantor {
 
     /// What this node uses and needs, for the next heartbeat.
     pub(crate) fn build_report(&self) -> GrantorReport {
-        let denied = self.counters.features.iter().filter(|(_, counters)| counters.denied > 0);
+        let denied =
+            self.observed.counters.features.iter().filter(|(_, counters)| counters.denied > 0);
         let mut report = GrantorReport {
             waiting: self.waiting_units_by_feature(),
             // The number of the newest change of the timings that this node knows.
@@ -380,7 +381,7 @@ impl Grantor {
             guest_checkouts: self.guest_checkouts(),
             denied: denied.map(|(feature, counters)| (feature.clone(), counters.denied)).collect(),
             // How long engines worked without a valid checkout.
-            overrun_ms: self.counters.pool_overrun_ms.clone(),
+            overrun_ms: self.observed.counters.pool_overrun_ms.clone(),
             clock: self.wall_clock.reading(),
             policy: self.policy_report(),
             autonomy: self.autonomy_report(),
@@ -397,14 +398,14 @@ impl Grantor {
             pools.entry(pool.whole()).or_default().in_use += units;
         }
         for (pool, pool_use) in &mut pools {
-            let in_use = self.activity.in_use(*pool).min(pool_use.in_use);
+            let in_use = self.observed.activity.in_use(*pool).min(pool_use.in_use);
             if in_use < pool_use.in_use {
                 report.held_back.insert(*pool, pool_use.in_use - in_use);
             }
             pool_use.in_use = in_use;
         }
         report.pools = pools;
-        let mut peaks = self.peaks.by_pool();
+        let mut peaks = self.observed.peaks.by_pool();
         // Report only peaks above the current use. `report` has no peaks yet, so `report.peak`
         // returns the current use.
         peaks.retain(|pool, peak| *peak > report.peak(*pool));

@@ -20,7 +20,8 @@ use leasehold_messages::activity::Activity;
 
 use super::record::RecordSource;
 use crate::Grantor;
-use crate::calls::checkout_table::{CheckoutOrigin, CheckoutUsage};
+use crate::calls::checkout_table::CheckoutOrigin;
+use crate::calls::states::CheckoutUsage;
 use crate::receipt::{Receipt, ReceiptLine, ReceiptLines};
 
 #[derive(Debug, Default)]
@@ -66,19 +67,19 @@ impl Inheritance {
 impl Grantor {
     /// The epoch in new receipts and checkout ids.
     pub(crate) fn receipt_epoch(&self) -> Epoch {
-        self.lease.epoch().or(self.inheritance.resumed_epoch).unwrap_or_default()
+        self.lease.epoch().or(self.unlimited.inheritance.resumed_epoch).unwrap_or_default()
     }
 
     /// Whether the receipt is from this process, or from one that it continues.
     pub(crate) fn is_from_own_lineage(&self, receipt: &Receipt) -> bool {
         self.is_from_current_epoch(receipt)
             || (receipt.node == self.config.node
-                && Some(receipt.epoch) == self.inheritance.resumed_epoch)
+                && Some(receipt.epoch) == self.unlimited.inheritance.resumed_epoch)
     }
 
     /// Whether some units are kept for the calls of an earlier process.
     pub(crate) fn is_waiting_for_claims(&self) -> bool {
-        self.inheritance.grace.as_ref().is_some_and(|grace| {
+        self.unlimited.inheritance.grace.as_ref().is_some_and(|grace| {
             !grace.unproven.is_empty()
                 || !grace.bound.is_empty()
                 || self.balances.unclaimed_units() > 0
@@ -87,15 +88,15 @@ impl Grantor {
 
     /// Takes the units of the loaded record, once the catalog is recent enough.
     pub(crate) fn resume_if_possible(&mut self, now: Now) {
-        if !matches!(self.record.source, RecordSource::Predecessor)
-            || self.catalog.timings_change() < self.record.saved.timings_change
+        if !matches!(self.unlimited.record.source, RecordSource::Predecessor)
+            || self.catalog.timings_change() < self.unlimited.record.saved.timings_change
             || self.lease.is_retired
         {
             return;
         }
-        self.record.source = RecordSource::Grantor;
-        let record = self.record.saved.clone();
-        self.autonomy.resume(now, record.isolation);
+        self.unlimited.record.source = RecordSource::Grantor;
+        let record = self.unlimited.record.saved.clone();
+        self.unlimited.autonomy.resume(now, record.isolation);
         if record.allocations.is_empty() {
             return;
         }
@@ -112,15 +113,15 @@ impl Grantor {
             .into_iter()
             .for_each(|id| self.outgoing_moves.departed.insert(id, ends_at));
         record.merged.into_iter().for_each(|id| self.merges.merged.insert(id, ends_at));
-        self.inheritance.generation = record.generation.wrapping_add(1);
-        self.inheritance.resumed_epoch = Some(record.epoch);
-        self.inheritance.grace = Some(grace);
-        self.checkouts.begin_generation(self.inheritance.generation);
+        self.unlimited.inheritance.generation = record.generation.wrapping_add(1);
+        self.unlimited.inheritance.resumed_epoch = Some(record.epoch);
+        self.unlimited.inheritance.grace = Some(grace);
+        self.checkouts.begin_generation(self.unlimited.inheritance.generation);
     }
 
     /// Applies a view to a process that grants from its record, and has no lease yet.
     pub(crate) fn apply_view_without_lease(&mut self, now: Now, view: &NodeView) {
-        let Some(resumed_epoch) = self.inheritance.resumed_epoch else { return };
+        let Some(resumed_epoch) = self.unlimited.inheritance.resumed_epoch else { return };
         if view.fenced && view.newest_epoch >= resumed_epoch {
             return self.on_lease_ended(now);
         }
@@ -129,8 +130,11 @@ impl Grantor {
         live_epochs.remove(&self.config.node);
         self.moves.apply_live_epochs(&live_epochs);
         if let Some(clock_ms) = view.clock_ms {
-            let age_ms = u64::try_from(now.wall_ms.saturating_sub(self.autonomy.view.unix_ms));
-            self.ledger_clock.guess(now.steady, clock_ms.saturating_add(age_ms.unwrap_or(0)));
+            let age_ms =
+                u64::try_from(now.wall_ms.saturating_sub(self.unlimited.autonomy.view.unix_ms));
+            self.tenants
+                .ledger_clock
+                .guess(now.steady, clock_ms.saturating_add(age_ms.unwrap_or(0)));
         }
     }
 
@@ -144,9 +148,10 @@ impl Grantor {
             return true;
         };
         let ends_at = self.catalog.old_receipts_expired_at(now.steady);
-        self.inheritance.unsettled_until = ends_at;
-        if self.inheritance.resumed_epoch.is_none() {
-            self.inheritance.grace = Some(GracePeriod { ends_at, ..GracePeriod::default() });
+        self.unlimited.inheritance.unsettled_until = ends_at;
+        if self.unlimited.inheritance.resumed_epoch.is_none() {
+            self.unlimited.inheritance.grace =
+                Some(GracePeriod { ends_at, ..GracePeriod::default() });
         }
         // The record names a hand-over before its commit. One that the ledger lacks now will never happen,
         // and its call may claim its units. The others make the node delete their forwarding records.
@@ -158,7 +163,7 @@ impl Grantor {
         for held in inherited {
             let in_use = self.checkouts.units_in_use(held.allocation);
             let is_known = self.balances.autonomy_of(held.allocation).is_some();
-            let free = match self.inheritance.grace {
+            let free = match self.unlimited.inheritance.grace {
                 Some(_) if is_known => self.balances.free(held.pool),
                 Some(_) => 0,
                 None => u64::MAX,
@@ -179,12 +184,22 @@ impl Grantor {
         true
     }
 
-    /// Enters a call of an earlier process in the table, if its receipt names unclaimed units. Its other lines
-    /// are missing, as after an isolation. Returns whether it did.
-    pub(crate) fn claim_inherited(&mut self, now: Now, receipt: &Receipt) -> bool {
+    /// Enters a call of an earlier process in the table, if its receipt names unclaimed units.
+    pub(crate) fn inherit_call(&mut self, now: Now, receipt: &Receipt) {
+        if let Some(lines) = self.inheritable_lines(now.steady, receipt) {
+            self.enter_inherited_call(now, receipt, lines);
+        }
+    }
+
+    /// Those of the `lines` that this node does not hold are then missing, as after an isolation.
+    pub(crate) fn enter_inherited_call(
+        &mut self,
+        now: Now,
+        receipt: &Receipt,
+        lines: ReceiptLines,
+    ) {
         let id = receipt.checkout;
-        let Some(lines) = self.claimable_lines(now.steady, receipt) else { return false };
-        let Some(grace) = &mut self.inheritance.grace else { return false };
+        let Some(grace) = &mut self.unlimited.inheritance.grace else { return };
         let mut has_bound_line = false;
         for line in lines.iter() {
             let key = (id, line.allocation);
@@ -196,21 +211,22 @@ impl Grantor {
         }
         let tag = self.complete_tag(now.steady, receipt.client, receipt.tag);
         let origin = CheckoutOrigin { client: receipt.client, tag, ..CheckoutOrigin::default() };
-        self.activity.push(now.steady, Activity::TakenOver { checkout: id, from: receipt.node });
+        self.observed
+            .activity
+            .push(now.steady, Activity::TakenOver { checkout: id, from: receipt.node });
         self.record_checkout(now, id, origin, lines, CheckoutUsage::HeldBack, 0);
         self.review_permits_of(now.steady, id);
-        self.counters.reclaimed += 1;
+        self.observed.counters.reclaimed += 1;
         if has_bound_line {
             self.schedule_merge(now, id);
         }
-        true
     }
 
     /// Enters a call that had moved to an earlier process, if its engine still has the former node's receipt.
     /// Call this only after the ledger has said that the receipt leads here. Returns whether it did.
-    pub(crate) fn claim_after_move(&mut self, now: Now, receipt: &Receipt) -> bool {
+    pub(crate) fn inherit_moved_call(&mut self, now: Now, receipt: &Receipt) -> bool {
         let id = receipt.checkout;
-        let Some(grace) = &mut self.inheritance.grace else { return false };
+        let Some(grace) = &mut self.unlimited.inheritance.grace else { return false };
         if receipt.node == self.config.node || self.checkouts.get(id).is_some() {
             return false;
         }
@@ -228,20 +244,25 @@ impl Grantor {
         if arrived.is_empty() {
             return false;
         }
-        self.counters.reclaimed += 1;
+        self.observed.counters.reclaimed += 1;
         self.record_moved_checkout(now, id, receipt.tag, arrived, missing);
         self.schedule_merge(now, id);
         true
     }
 
-    fn claimable_lines(&mut self, now: Moment, receipt: &Receipt) -> Option<ReceiptLines> {
-        let grace = self.inheritance.grace.as_ref()?;
+    /// The lines of a call of an earlier process, if some have unclaimed units, and the others are missing.
+    pub(crate) fn inheritable_lines(
+        &mut self,
+        now: Moment,
+        receipt: &Receipt,
+    ) -> Option<ReceiptLines> {
+        let grace = self.unlimited.inheritance.grace.as_ref()?;
         let id = receipt.checkout;
         if receipt.node != self.config.node
             || self.is_from_current_epoch(receipt)
             || self.checkouts.get(id).is_some()
             || self.moves.get(id).is_some()
-            || self.checkin_log.was_ended_by_previous_process(now, id)
+            || self.billing.checkin_log.was_ended_by_previous_process(now, id)
         {
             return None;
         }
@@ -265,8 +286,9 @@ impl Grantor {
     }
 
     /// Whether a late renewal has claimed units for a call that had continued on others.
-    pub(crate) fn is_claimed_in_error(&self, presented: &Receipt, lines: &[ReceiptLine]) -> bool {
+    pub(crate) fn is_inherited_in_error(&self, presented: &Receipt, lines: &[ReceiptLine]) -> bool {
         let claimed = self
+            .unlimited
             .inheritance
             .grace
             .as_ref()
@@ -286,8 +308,9 @@ impl Grantor {
     }
 
     /// Takes back the unproven units among `lines`, which an ended checkout has just released.
-    pub(crate) fn revoke_claim(&mut self, id: CheckoutId, lines: &[ReceiptLine]) {
-        let claimed = self.inheritance.grace.as_mut().and_then(|grace| grace.unproven.remove(&id));
+    pub(crate) fn disinherit_call(&mut self, id: CheckoutId, lines: &[ReceiptLine]) {
+        let claimed =
+            self.unlimited.inheritance.grace.as_mut().and_then(|grace| grace.unproven.remove(&id));
         for claimed in claimed.into_iter().flatten() {
             if lines.iter().any(|line| line.allocation == claimed.allocation) {
                 self.balances.mark_unclaimed(&claimed);
@@ -296,7 +319,8 @@ impl Grantor {
     }
 
     pub(crate) fn end_grace_period_if_due(&mut self, now: Now) {
-        let Some(grace) = self.inheritance.grace.take_if(|grace| grace.ends_at <= now.steady)
+        let Some(grace) =
+            self.unlimited.inheritance.grace.take_if(|grace| grace.ends_at <= now.steady)
         else {
             return;
         };

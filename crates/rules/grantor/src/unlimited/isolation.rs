@@ -157,32 +157,35 @@ impl AutonomyState {
 impl Grantor {
     /// Runs with each tick, and does its work once for each heartbeat.
     pub(crate) fn review_isolation(&mut self, now: Now) {
-        if self.autonomy.next_review_at.is_none_or(|at| now.steady < at) {
+        if self.unlimited.autonomy.next_review_at.is_none_or(|at| now.steady < at) {
             return;
         }
         let timings = *self.catalog.timings();
         let is_leased = self.lease.grant_until().is_some_and(|until| now.steady < until);
-        let is_needed = self.balances.has_unlimited() || self.autonomy.isolation.is_some();
-        self.autonomy.next_review_at = is_needed.then_some(now.steady + timings.heartbeat_ms);
+        let is_needed =
+            self.balances.has_unlimited() || self.unlimited.autonomy.isolation.is_some();
+        self.unlimited.autonomy.next_review_at =
+            is_needed.then_some(now.steady + timings.heartbeat_ms);
         if is_leased {
             self.count_isolation(now.steady);
             self.end_isolation_if_adopted();
         } else if self.balances.has_unlimited() {
             self.continue_isolation(now.steady);
         }
-        self.autonomy.counted_until = now.steady;
-        if let Some(isolation) = &mut self.autonomy.isolation
-            && let Some(since) = self.activity.serving_since()
+        self.unlimited.autonomy.counted_until = now.steady;
+        if let Some(isolation) = &mut self.unlimited.autonomy.isolation
+            && let Some(since) = self.observed.activity.serving_since()
         {
             isolation.record_service(now, since);
         }
-        let decisions = self.autonomy.isolation.as_ref().map(|isolation| LocalDecisions {
-            activated: isolation.activations.keys().cloned().collect(),
-            today: self.autonomy.today(now.steady),
-            has_contact_lapsed: (1..=isolation.contact.age_ms)
-                .contains(&isolation.contact.limit_ms),
-            is_on_its_own: isolation.silent_ms >= timings.grant_window_ms(),
-        });
+        let decisions =
+            self.unlimited.autonomy.isolation.as_ref().map(|isolation| LocalDecisions {
+                activated: isolation.activations.keys().cloned().collect(),
+                today: self.unlimited.autonomy.today(now.steady),
+                has_contact_lapsed: (1..=isolation.contact.age_ms)
+                    .contains(&isolation.contact.limit_ms),
+                is_on_its_own: isolation.silent_ms >= timings.grant_window_ms(),
+            });
         if self.catalog.decide_locally(decisions.unwrap_or_default(), &self.config.site) {
             self.operations.clear_results();
         }
@@ -191,9 +194,10 @@ impl Grantor {
 
     pub(crate) fn autonomy_report(&self) -> AutonomyReport {
         // While a successor could find an activation, its episode must not end.
-        let on_disk =
-            || self.record.on_disk().filter_map(|record| record.isolation.as_ref()).last();
-        let isolation = self.autonomy.isolation.as_ref().or_else(on_disk);
+        let on_disk = || {
+            self.unlimited.record.on_disk().filter_map(|record| record.isolation.as_ref()).last()
+        };
+        let isolation = self.unlimited.autonomy.isolation.as_ref().or_else(on_disk);
         AutonomyReport {
             is_waiting: self.is_waiting_for_claims(),
             backup_use: self.backup_use(),
@@ -206,7 +210,8 @@ impl Grantor {
 
     /// No episode waits for a node that has lost its units. So another report could begin a second one.
     pub(crate) fn forget_counted_activations(&mut self, now: Moment) {
-        let AutonomyState { isolation: Some(isolation), view, .. } = &mut self.autonomy else {
+        let AutonomyState { isolation: Some(isolation), view, .. } = &mut self.unlimited.autonomy
+        else {
             return;
         };
         if view.is_activation_counted && !view.holds_units && !self.balances.has_unlimited() {
@@ -218,9 +223,10 @@ impl Grantor {
     /// Whether another node of this site should get the unlimited units when this one stops.
     pub(crate) fn should_surrender(&self, now: Moment) -> bool {
         self.balances.has_unlimited()
-            && self.autonomy.view.has_site_peer
+            && self.unlimited.autonomy.view.has_site_peer
             && self.lease.has_leader(now, self.catalog.timings())
             && self
+                .unlimited
                 .autonomy
                 .isolation
                 .as_ref()
@@ -229,7 +235,7 @@ impl Grantor {
     }
 
     fn continue_isolation(&mut self, now: Moment) {
-        let state = &mut self.autonomy;
+        let state = &mut self.unlimited.autonomy;
         if state.isolation.is_none() {
             let AutonomyView { unix_ms, contact, .. } = state.view;
             state.isolation = Some(Isolation { unix_ms, contact, ..Isolation::default() });
@@ -246,7 +252,7 @@ impl Grantor {
     fn count_isolation(&mut self, now: Moment) {
         let backup_use = self.backup_use();
         let AutonomyState { isolation: Some(isolation), view, counted_until, .. } =
-            &mut self.autonomy
+            &mut self.unlimited.autonomy
         else {
             return;
         };
@@ -263,7 +269,7 @@ impl Grantor {
     }
 
     fn activate_due_sets(&mut self, now: Moment) {
-        let state = &mut self.autonomy;
+        let state = &mut self.unlimited.autonomy;
         let Some(isolation) = &mut state.isolation else { return };
         for (pool, _) in self.balances.iter().filter(|(_, balance)| balance.is_unlimited()) {
             let Some((set, delay_ms)) = self.catalog.local_activation_delay(pool) else { continue };
@@ -283,7 +289,7 @@ impl Grantor {
     }
 
     fn end_isolation_if_adopted(&mut self) {
-        let state = &mut self.autonomy;
+        let state = &mut self.unlimited.autonomy;
         state.resumed_at = None;
         if let Adoption::Committed { catalog_version } = state.adoption
             && catalog_version <= self.catalog.version()
@@ -298,12 +304,15 @@ impl Grantor {
         if !self.catalog.has_unlimited_sets() {
             return BTreeMap::new();
         }
-        let peaks = self.peaks.by_pool();
+        let peaks = self.observed.peaks.by_pool();
         let own = self.balances.iter().map(|(pool, _)| pool);
         own.chain(self.balances.bound_units_by_pool().map(|(pool, _)| pool))
             .filter(|pool| self.catalog.set_of(*pool).is_some_and(SetRecord::is_resident_backup))
             .map(|pool| {
-                (pool, self.activity.in_use(pool).max(peaks.get(&pool).copied().unwrap_or(0)))
+                (
+                    pool,
+                    self.observed.activity.in_use(pool).max(peaks.get(&pool).copied().unwrap_or(0)),
+                )
             })
             .filter(|(_, in_use)| *in_use > 0)
             .collect()

@@ -10,3 +10,14 @@
 pub(super) mod inheritance;
 pub(super) mod isolation;
 pub(super) mod record;
+
+/// What the grantor keeps for units with an unlimited autonomy.
+#[derive(Debug, Default)]
+pub(crate) struct UnlimitedState {
+    /// Keeps the list of these units on the disk, for the next process.
+    pub(crate) record: record::RecordWriter,
+    /// The units of the previous process that its calls may still claim.
+    pub(crate) inheritance: inheritance::Inheritance,
+    /// What this node decides without a leader.
+    pub(crate) autonomy: isolation::AutonomyState,
+}

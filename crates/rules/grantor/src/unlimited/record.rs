@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use super::isolation::Isolation;
 use crate::Grantor;
-use crate::calls::checkout_table::CheckoutState;
 use crate::calls::claims::LISTED_LINES_MAX;
+use crate::calls::states::CheckoutState;
 use crate::message::GrantorEffect;
 
 /// What a process leaves to its successor. A node without unlimited units has the default.
@@ -88,14 +88,14 @@ impl Grantor {
     /// Passes what an earlier process has saved in this data directory. Call it before anything else, and never
     /// in a directory that was copied or restored.
     pub fn load_record(&mut self, record: AutonomyRecord) {
-        self.record.saved = record;
-        self.record.source = RecordSource::Predecessor;
+        self.unlimited.record.saved = record;
+        self.unlimited.record.source = RecordSource::Predecessor;
     }
 
     /// Completes a [`GrantorEffect::SaveRecord`].
     pub fn on_record_saved(&mut self, now: Now) {
-        let Some((record, requests)) = self.record.writing.take() else { return };
-        self.record.saved = record;
+        let Some((record, requests)) = self.unlimited.record.writing.take() else { return };
+        self.unlimited.record.saved = record;
         self.effects.extend(requests.into_iter().map(GrantorEffect::SendRequest));
         self.save_record(now.steady);
         self.on_tick(now);
@@ -104,20 +104,20 @@ impl Grantor {
     /// Whether no write is pending. Only then may the commands of [`Grantor::retire`] leave the node.
     #[must_use]
     pub fn is_record_saved(&self) -> bool {
-        self.record.writing.is_none()
+        self.unlimited.record.writing.is_none()
     }
 
     /// Whether neither this process nor a successor would grant any unit without a new lease.
     #[must_use]
     pub fn has_surrendered(&self) -> bool {
-        !self.record.has_units() && !self.balances.has_unlimited()
+        !self.unlimited.record.has_units() && !self.balances.has_unlimited()
     }
 
     /// Whether a successor would not wait long enough for a checkout that is granted now, or would reuse its id.
     pub(crate) fn is_record_behind(&self) -> bool {
-        self.record.on_disk().any(|record| {
+        self.unlimited.record.on_disk().any(|record| {
             !record.allocations.is_empty()
-                && (record.generation != self.inheritance.generation
+                && (record.generation != self.unlimited.inheritance.generation
                     || record.timings_change < self.catalog.timings_change())
         })
     }
@@ -128,27 +128,27 @@ impl Grantor {
             return self.send_peer_request(request);
         }
         let kind = std::mem::discriminant(&request);
-        self.record.waiting.retain(|older| std::mem::discriminant(older) != kind);
-        self.record.waiting.push(request);
+        self.unlimited.record.waiting.retain(|older| std::mem::discriminant(older) != kind);
+        self.unlimited.record.waiting.push(request);
         self.save_record(now);
     }
 
     /// Starts a write, unless one is in flight or the disk is up to date.
     pub(crate) fn save_record(&mut self, now: Moment) {
-        if self.record.writing.is_some() {
+        if self.unlimited.record.writing.is_some() {
             return;
         }
-        let record = match &self.record.source {
+        let record = match &self.unlimited.record.source {
             RecordSource::Grantor => self.build_record(now),
             RecordSource::Predecessor => return,
             RecordSource::Final(record) => (**record).clone(),
         };
-        let requests = std::mem::take(&mut self.record.waiting);
-        if record == self.record.saved {
+        let requests = std::mem::take(&mut self.unlimited.record.waiting);
+        if record == self.unlimited.record.saved {
             self.effects.extend(requests.into_iter().map(GrantorEffect::SendRequest));
         } else {
             self.effects.push_back(GrantorEffect::SaveRecord(Box::new(record.clone())));
-            self.record.writing = Some((record, requests));
+            self.unlimited.record.writing = Some((record, requests));
         }
     }
 
@@ -162,34 +162,35 @@ impl Grantor {
         let free: BTreeMap<_, _> =
             own.map(|held| (held.allocation, self.balances.free(held.pool))).collect();
         let running = self.checkouts.iter().filter(|checkout| {
-            checkout.state == CheckoutState::Running && !self.inheritance.is_unproven(checkout.id)
+            checkout.state == CheckoutState::Running
+                && !self.unlimited.inheritance.is_unproven(checkout.id)
         });
         let calls = running
             .flat_map(|checkout| checkout.lines.iter().map(|line| (checkout.id, line.allocation)))
-            .chain(self.inheritance.unclaimed_calls())
+            .chain(self.unlimited.inheritance.unclaimed_calls())
             .filter(|(_, allocation)| free.contains_key(allocation))
             .take(LISTED_LINES_MAX)
             .collect();
         record.stop = Some(PlannedStop { free, calls });
-        self.record.source = RecordSource::Final(Box::new(record));
+        self.unlimited.record.source = RecordSource::Final(Box::new(record));
     }
 
     /// Like [`Grantor::retire`], but no successor gets any units, because the ledger will forget who holds them.
     pub fn renounce(&mut self, now: Now) {
         self.retire(now);
-        self.record.source = RecordSource::Final(Box::default());
+        self.unlimited.record.source = RecordSource::Final(Box::default());
         self.save_record(now.steady);
     }
 
     fn contradicts_record(&self, request: &PeerRequest) -> bool {
         match request {
             PeerRequest::Operate(operation) => {
-                self.record.has_units()
+                self.unlimited.record.has_units()
                     && operation
                         .actions
                         .iter()
                         .flat_map(given_away)
-                        .any(|line| self.record.lists(line.allocation))
+                        .any(|line| self.unlimited.record.lists(line.allocation))
             }
             // A heartbeat confirms a shorter autonomy, and new timings.
             PeerRequest::Heartbeat { .. } => {
@@ -200,6 +201,7 @@ impl Grantor {
                 };
                 self.is_record_behind()
                     || self
+                        .unlimited
                         .record
                         .on_disk()
                         .any(|record| record.allocations.iter().any(is_shortened))
@@ -211,7 +213,7 @@ impl Grantor {
     }
 
     fn build_record(&self, now: Moment) -> AutonomyRecord {
-        let isolation = self.autonomy.isolation.clone();
+        let isolation = self.unlimited.autonomy.isolation.clone();
         if !self.balances.has_unlimited() {
             return AutonomyRecord { isolation, ..AutonomyRecord::default() };
         }
@@ -230,7 +232,7 @@ impl Grantor {
         }
         AutonomyRecord {
             epoch: self.receipt_epoch(),
-            generation: self.inheritance.generation,
+            generation: self.unlimited.inheritance.generation,
             timings_change: self.catalog.timings_change(),
             allocations: allocations.into_values().filter(|held| !held.units.is_zero()).collect(),
             handed_over,

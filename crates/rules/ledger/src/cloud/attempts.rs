@@ -15,6 +15,9 @@ use super::{ExchangeOutcome, ExchangeRecord};
 use crate::id::NodeId;
 use crate::{Ledger, Level};
 
+/// From this format level on, the ledger stores when each node last failed to reach the vendor.
+const FAILURE_TIMES_LEVEL: Level = Level(2);
+
 /// In one *round*, the leader tries each URL of the vendor. After this many failed rounds in a row,
 /// another node should lead. That takes one to two hours, because the pauses between the rounds
 /// grow. A report is due each day.
@@ -53,7 +56,7 @@ impl Ledger {
     /// failed since the vendor's last answer.
     #[must_use]
     pub fn last_report_failure_ms(&self, node: NodeId) -> Option<u64> {
-        if self.level >= Level(2) {
+        if self.level >= FAILURE_TIMES_LEVEL {
             return self.cloud.attempts.failed_ms.get(&node).copied();
         }
         // Format level 1 stores no times. So while a failure of the node is in the history of
@@ -72,7 +75,7 @@ impl Ledger {
     }
 
     pub(super) fn record_failed_attempt(&mut self, node: NodeId) {
-        if self.level < Level(2) || !self.nodes.contains_key(&node) {
+        if self.level < FAILURE_TIMES_LEVEL || !self.nodes.contains_key(&node) {
             return;
         }
         let attempts = &mut self.cloud.attempts;

@@ -39,6 +39,14 @@ use crate::record::level::is_default;
 use crate::usage::{CounterValues, Series};
 use crate::{Ledger, Level, NodeRecord};
 
+/// From this format level on, reports are pages, and the vendor's reply decides on the next one.
+const PAGED_REPORTS_LEVEL: Level = Level(3);
+/// From this format level on, a shorter report may replace one that a proxy has refused.
+const SHORTER_REPORTS_LEVEL: Level = Level(2);
+/// From this format level on, a rejection defers the backlog, and a vendor that has forgotten
+/// reports is shown the entitlement.
+const REPLY_RULES_LEVEL: Level = Level(2);
+
 /// A report lists at most this many nodes.
 const MAX_NODES_PER_REPORT: usize = 200;
 
@@ -133,7 +141,7 @@ impl Ledger {
     /// What the next report would say, whether the cluster is enrolled or not.
     #[must_use]
     pub fn next_report(&self, seed: ReportSeed) -> Report {
-        if self.level >= Level(3) {
+        if self.level >= PAGED_REPORTS_LEVEL {
             return self.next_page(seed, self.page_size());
         }
         let ReportingState { next_row, rows_max, shows_entitlement, .. } = &self.cloud.reports;
@@ -254,11 +262,12 @@ impl Ledger {
         let replaced = self.cloud.pending_report();
         // A smaller page may be longer, because usage has arrived since the refused one was built.
         let is_smaller_page = || {
-            self.level >= Level(3)
+            self.level >= PAGED_REPORTS_LEVEL
                 && Report::decode_payload(body).is_ok_and(|report| report.replaces > 0)
         };
         let may_replace = |pending: &PendingReport| {
-            (self.level >= Level(2) && body.len() < pending.body.len()) || is_smaller_page()
+            (self.level >= SHORTER_REPORTS_LEVEL && body.len() < pending.body.len())
+                || is_smaller_page()
         };
         if seq != next || !replaced.is_none_or(may_replace) {
             return Err(CloudRefusal::OutOfSequence { next });
@@ -273,12 +282,14 @@ impl Ledger {
         }
         // A proxy has refused the replaced report, so the following reports stay shorter, too.
         let rows_max = match replaced.and_then(PendingReport::parse) {
-            Some(too_long) if self.level >= Level(3) => Some(self.page_size().reduced(&too_long).0),
+            Some(too_long) if self.level >= PAGED_REPORTS_LEVEL => {
+                Some(self.page_size().reduced(&too_long).0)
+            }
             Some(too_long) => Some(reduced_row_limit(too_long.row_count())),
             None => self.cloud.reports.rows_max,
         };
         // From level 3 on, the backlog depends on the reply.
-        if self.level < Level(3) {
+        if self.level < PAGED_REPORTS_LEVEL {
             let ReportBacklog { next_feature, has_other_rows } =
                 self.backlog_after(&report, rows_max);
             self.cloud.reports.next_row = next_feature;
@@ -314,7 +325,7 @@ impl Ledger {
         self.record_verdict(reply.verdict);
         if matches!(reply.verdict, ReportVerdict::Accepted | ReportVerdict::Fork) {
             self.cloud.engine_versions.drop_unused(&report.engines, prepared_ms);
-        } else if self.level >= Level(2) {
+        } else if self.level >= REPLY_RULES_LEVEL {
             // The vendor has rejected this report, so it is pointless to send the usage that did
             // not fit right away.
             self.cloud.reports.defer_backlog();
@@ -349,11 +360,11 @@ impl Ledger {
         // 0.1 mistake that gap for a loss. So after a replacement, trust the flag only if the
         // server sets `knows_replaced`.
         let has_forgotten = reply.has_forgotten && (report.replaces == 0 || reply.knows_replaced);
-        if self.level >= Level(3) {
+        if self.level >= PAGED_REPORTS_LEVEL {
             self.turn_page(report, reply, has_forgotten);
         } else {
             self.acknowledge_whole_days(report);
-            self.cloud.reports.shows_entitlement = has_forgotten && self.level >= Level(2);
+            self.cloud.reports.shows_entitlement = has_forgotten && self.level >= REPLY_RULES_LEVEL;
         }
         if has_forgotten {
             self.usage.reset_acknowledged();
@@ -449,13 +460,13 @@ impl Ledger {
     /// it as too long. `None` if it is as short as possible, or the format level is below 2.
     #[must_use]
     pub fn shorter_report_command(&self, ReportSeed(seed): ReportSeed) -> Option<CloudCommand> {
-        if self.level < Level(2) {
+        if self.level < SHORTER_REPORTS_LEVEL {
             return None;
         }
         let pending = self.cloud.pending_report()?;
         let refused = pending.parse()?;
         let replaces = refused.replaces + 1;
-        let (report, is_shorter) = if self.level >= Level(3) {
+        let (report, is_shorter) = if self.level >= PAGED_REPORTS_LEVEL {
             let size = self.page_size().reduced(&refused);
             (Report { replaces, ..self.next_page(ReportSeed(seed), size) }, size < self.page_size())
         } else {

@@ -17,6 +17,9 @@ use crate::id::FeatureId;
 use crate::usage::{CounterValues, UsageCounter, UsageCounts};
 use crate::{Ledger, Level, SeriesUsageTotals};
 
+/// From this format level on, a full report leaves a backlog only if rows are left.
+const EXACT_BACKLOG_LEVEL: Level = Level(2);
+
 /// A report is never limited to fewer rows than this.
 const MIN_ROW_LIMIT: usize = 10;
 
@@ -89,7 +92,7 @@ impl Ledger {
         let last_row = report.usage.last();
         // Format level 1 (the oldest version of the ledger's rules) assumes a backlog whenever a
         // report is full, and resumes at its last row.
-        if self.level < Level(2) {
+        if self.level < EXACT_BACKLOG_LEVEL {
             let is_full = report.row_count() >= REPORT_ROWS_MAX;
             let next_feature = if is_full { last_row.map(|row| row.feature.clone()) } else { None };
             return ReportBacklog { next_feature, has_other_rows: false };

@@ -22,6 +22,11 @@ use crate::event::EventKind;
 use crate::id::{AllocationId, Epoch, NodeId, ProcessId};
 use crate::{AllocationState, CompetingProcess, FrozenLease, LeaseRecord, Ledger, Level};
 
+/// From this format level on, the ledger notes when leases were last renewed, to report gaps.
+const LEADERLESS_EVENTS_LEVEL: Level = Level(2);
+/// From this format level on, a removed node can be declared powered off.
+const FENCE_REMOVED_LEVEL: Level = Level(3);
+
 /// A second process may ask for a lease under the same node id. It is reported only after the
 /// lease's holder has sent this many more heartbeats, which proves that both run at the same time.
 ///
@@ -143,7 +148,7 @@ impl Ledger {
             self.record_event(EventKind::Leaderless { for_ms });
         }
         self.events.set_wall_time(wall_ms);
-        if self.level >= Level(2) && !heartbeats.is_empty() {
+        if self.level >= LEADERLESS_EVENTS_LEVEL && !heartbeats.is_empty() {
             self.events.renewed_ms = wall_ms;
         }
         self.clock_ms = self.clock_ms.saturating_add(elapsed_ms.min(ELAPSED_MS_MAX));
@@ -271,7 +276,7 @@ impl Ledger {
     ) -> Result<(), CommandRefusal> {
         // The units of a removed node wait for its autonomy, too, unless its machine is off.
         let is_removed = self.node(node).is_some_and(|member| member.removed);
-        if is_removed && powered_off && self.level >= Level(3) {
+        if is_removed && powered_off && self.level >= FENCE_REMOVED_LEVEL {
             if self.confirm_leases_ended(node, |_| true) {
                 self.record_event(EventKind::Fenced { node, epoch, units: 0, powered_off });
             }

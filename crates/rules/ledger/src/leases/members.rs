@@ -5,6 +5,7 @@
 use crate::command::{Announcement, CommandRefusal, MemberChange, MemberConfiguration, Provenance};
 use crate::event::EventKind;
 use crate::id::{Address, NodeId, NodeName, SiteName};
+use crate::record::usage::KEPT_SERIES_LEVEL;
 use crate::usage::Series;
 use crate::{FrozenLease, Ledger, Level, NodeRecord};
 
@@ -60,7 +61,7 @@ impl Ledger {
                 // A restore has rolled the usage totals back. But totals must never fall, so they
                 // restart at zero under a new id, as a new *series*.
                 self.usage.begin_series(Series::from_random_bytes(process.0), level);
-                self.usage.totals.is_unused = level >= Level(2);
+                self.usage.totals.is_unused = level >= KEPT_SERIES_LEVEL;
                 self.sign_ins = self.sign_ins.emptied();
             }
         }

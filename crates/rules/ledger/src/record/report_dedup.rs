@@ -18,6 +18,9 @@ use crate::Level;
 use crate::id::EngineId;
 use crate::usage::EngineReport;
 
+/// From this format level on, `limit_gaps` bounds the gaps in the numbers of reports.
+pub(super) const SHARED_GAPS_LEVEL: Level = Level(4);
+
 /// From format level 4 on, an engine may have so many gaps. If it alternates between two nodes
 /// without a leader, the first node to deliver leaves 560 for each week.
 const OUTAGE_GAPS_MAX: usize = 4_096;
@@ -109,7 +112,7 @@ impl SeenReportNumbers {
             }
             // Give up the oldest gap: if its reports still arrive, they are ignored as duplicates.
             // From level 4 on, `limit_gaps` does that.
-            if level < Level(4) && self.gaps.len() > REPORT_GAPS_MAX {
+            if level < SHARED_GAPS_LEVEL && self.gaps.len() > REPORT_GAPS_MAX {
                 self.gaps.remove(0);
             }
             self.highest = number;

@@ -16,6 +16,7 @@ use leasehold_types::limits::{EARLIER_SERIES_MAX, SEGMENTS_SKIPPED_MAX};
 use serde::{Deserialize, Serialize};
 
 use super::by_set::UsageBySet;
+use super::report_dedup::SHARED_GAPS_LEVEL;
 use crate::command::{CommandRefusal, MemberChange};
 use crate::event::EventKind;
 use crate::id::{FeatureId, NodeId};
@@ -23,6 +24,11 @@ use crate::record::level::is_default;
 use crate::usage::journal::{DroppedSegments, Journal};
 use crate::usage::{EngineReport, Segment, Series, TenantUsage, UsageCounts};
 use crate::{Ledger, Level, ReportDeduplicator, UsageByDay, UsageByMonth};
+
+/// From this format level on, only unused series of totals are dropped to make room.
+pub(crate) const KEPT_SERIES_LEVEL: Level = Level(2);
+/// From this format level on, engines may number their reports.
+const ENGINE_REPORTS_LEVEL: Level = Level(2);
 
 /// The usage that nodes have reported to the ledger.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,11 +107,11 @@ impl AggregatedUsage {
         }
         if self.earlier.len() > EARLIER_SERIES_MAX {
             let is_surplus = |totals: &SeriesUsageTotals| {
-                totals.counted.is_empty() && (totals.is_unused || level < Level(2))
+                totals.counted.is_empty() && (totals.is_unused || level < KEPT_SERIES_LEVEL)
             };
             if let Some(index) = self.earlier.iter().rposition(is_surplus) {
                 self.earlier.remove(index);
-            } else if level < Level(2) {
+            } else if level < KEPT_SERIES_LEVEL {
                 self.earlier.remove(0);
             }
         }
@@ -254,7 +260,7 @@ impl Ledger {
     /// Whether every node of the cluster supports numbered reports of engines.
     #[must_use]
     pub fn supports_engine_reports(&self) -> bool {
-        self.level >= Level(2)
+        self.level >= ENGINE_REPORTS_LEVEL
     }
 
     /// Adds reports of engines to the totals, each once.
@@ -282,7 +288,7 @@ impl Ledger {
             self.add_to_totals(series, counted, by_tenant, true, *day);
             self.add_work_by_set(series, *day, by_set);
         }
-        if self.level >= Level(4) {
+        if self.level >= SHARED_GAPS_LEVEL {
             self.usage.reports.limit_gaps(reports);
         }
         Ok(())

@@ -10,6 +10,9 @@ use crate::event::{EventKind, OperatorOverride};
 use crate::id::{NodeId, SetName, SiteName};
 use crate::{FailoverMode, Ledger, Level, Placement, SetState};
 
+/// From this format level on, the daily reminders include placements.
+const PLACEMENT_REMINDERS_LEVEL: Level = Level(2);
+
 /// What an operator has overridden.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OverrideTarget {
@@ -83,7 +86,8 @@ impl Ledger {
     pub(crate) fn record_override_reminders(&mut self) {
         let now_ms = self.events.wall_ms;
         // Nodes of format level 1 can't read a reminder of a placement.
-        let placed = if self.level >= Level(2) { self.placed_sets() } else { Vec::new() };
+        let placed =
+            if self.level >= PLACEMENT_REMINDERS_LEVEL { self.placed_sets() } else { Vec::new() };
         let mut reminders = Vec::new();
         for (target, operator_override) in self.overrides().into_iter().chain(placed) {
             // Overrides from before the cluster's first heartbeat have no time, so their age is not

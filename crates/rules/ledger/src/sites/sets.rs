@@ -27,6 +27,9 @@ use crate::{
     UnlimitedSet,
 };
 
+/// From this format level on, an expiry is announced only if no other set replaces the units.
+const SHORTFALL_WARNINGS_LEVEL: Level = Level(2);
+
 /// The entitlement in force, with the document as the vendor signed it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InstalledEntitlement {
@@ -388,8 +391,8 @@ impl Ledger {
         let sets = installed.map_or(&[][..], |installed| &installed.entitlement.sets);
         // If other sets replace the units, nothing ends for engines, so no warning is needed.
         // Format level 1 (the oldest version of the ledger's rules) always warns.
-        let upcoming_shortfalls =
-            (self.level >= Level(2)).then(|| shortfalls(sets, day, EXPIRY_WARNING_DAYS[0]));
+        let upcoming_shortfalls = (self.level >= SHORTFALL_WARNINGS_LEVEL)
+            .then(|| shortfalls(sets, day, EXPIRY_WARNING_DAYS[0]));
         let needs_warning = |term: ExpiryKind, end: Date| {
             let Some(upcoming) = &upcoming_shortfalls else { return true };
             upcoming.iter().any(|shortfall| shortfall.term == term && shortfall.last_day == end)

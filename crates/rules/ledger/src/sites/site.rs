@@ -26,6 +26,9 @@ use crate::id::{AllocationId, PoolId, SetName, SiteName};
 use crate::record::level::is_default;
 use crate::{LeaseRecord, Ledger, Level};
 
+/// From this format level on, only the time that a site is down counts toward an activation.
+const DOWN_TIME_LEVEL: Level = Level(2);
+
 /// Sites that have a member and were up at least once.
 pub(crate) type Sites = BTreeMap<SiteName, SiteHealthRecord>;
 
@@ -139,7 +142,7 @@ impl Ledger {
         let outage = site.outage?;
         // At format level 1 (the oldest version of the ledger's rules), an outage also activates a
         // set after the site has become healthy.
-        if self.level < Level(2) {
+        if self.level < DOWN_TIME_LEVEL {
             return Some(outage.began_ms.saturating_add(delay_ms));
         }
         let remaining_ms = delay_ms.saturating_sub(outage.down_ms);
@@ -203,7 +206,7 @@ impl Ledger {
     fn update_site(&mut self, name: &SiteName, has_live_node: bool, is_withholding: bool) {
         let clock_ms = self.clock_ms;
         let version = self.version();
-        let counts_down_time = self.level >= Level(2);
+        let counts_down_time = self.level >= DOWN_TIME_LEVEL;
         if !self.sites.contains_key(name) {
             // A site that was never up has no outage.
             if !has_live_node {

@@ -1,0 +1,286 @@
+//! Answers renewals. An engine presents its receipt at any node, and the node finds out once which
+//! [`Situation`] the call is in. `docs/internals/life-of-a-call.md` says why each answer is safe.
+
+use leasehold_ledger::id::{ClientId, RequestId};
+use leasehold_ledger::time::{Moment, Now};
+use leasehold_messages::{DenialKind, ResponseTicket};
+
+use crate::calls::states::{CheckoutState, Situation};
+use crate::lease::granting_right::GrantingRight;
+use crate::message::{EngineUsage, GrantorResponse};
+use crate::receipt::{Receipt, ReceiptError};
+use crate::{Bearer, EngineSlot, Grantor};
+
+/// A receipt that an engine presents, and what the engine reports with it.
+#[derive(Clone, Copy)]
+pub(crate) struct RenewalInput<'a> {
+    pub(crate) bytes: &'a [u8],
+    /// The receipt's age on the engine's clock.
+    pub(crate) age_ms: u64,
+    /// The call has ended.
+    pub(crate) is_last: bool,
+    pub(crate) usage: &'a EngineUsage,
+    pub(crate) engine: EngineSlot,
+}
+
+impl Grantor {
+    /// Renews a checkout. If the checkout runs at another node, it moves here. `age_ms`: the
+    /// receipt's age on the engine's clock. `usage`: counted unless the renewal is denied.
+    pub fn handle_renew(
+        &mut self,
+        now: Now,
+        bearer: impl Into<Bearer>,
+        receipt_bytes: &[u8],
+        age_ms: u64,
+        usage: &EngineUsage,
+        ticket: ResponseTicket,
+    ) {
+        let Bearer { client, engine } = bearer.into();
+        let renewal = RenewalInput { bytes: receipt_bytes, age_ms, is_last: false, usage, engine };
+        self.renew(now, client, renewal, ticket);
+    }
+
+    /// Moves the checkout of a call that has ended here, so that its check-in can free the units of a
+    /// failed node.
+    pub fn handle_last_renewal(
+        &mut self,
+        now: Now,
+        bearer: impl Into<Bearer>,
+        receipt_bytes: &[u8],
+        age_ms: u64,
+        uncounted_ms: u64,
+        ticket: ResponseTicket,
+    ) {
+        let Bearer { client, engine } = bearer.into();
+        let usage = &EngineUsage { uncounted_ms, ..EngineUsage::default() };
+        let renewal = RenewalInput { bytes: receipt_bytes, age_ms, is_last: true, usage, engine };
+        self.renew(now, client, renewal, ticket);
+    }
+
+    fn renew(
+        &mut self,
+        now: Now,
+        client: ClientId,
+        renewal: RenewalInput<'_>,
+        ticket: ResponseTicket,
+    ) {
+        let RenewalInput { bytes: receipt_bytes, age_ms, engine, .. } = renewal;
+        let receipt = self.open_receipt(now, client, receipt_bytes);
+        // This comes before a move, which would keep the units for another lifetime.
+        if let Ok(receipt) = &receipt
+            && let Some(denial) = self.eviction_denial(now.steady, engine, receipt)
+        {
+            self.record_eviction(now, engine, receipt, &denial);
+            return self.deny(ticket, denial);
+        }
+        match receipt.and_then(|receipt| self.try_renew(now, receipt, renewal, ticket)) {
+            Ok(Some(answer)) => self.answer(ticket, answer),
+            Ok(None) => {}
+            Err(reason) => {
+                self.record_denied_renewal(now, engine, receipt_bytes, age_ms, reason);
+                self.deny(ticket, reason);
+            }
+        }
+        self.send_next_operation(now);
+    }
+
+    /// Returns `None` if the answer comes later, because the checkout moves here first.
+    fn try_renew(
+        &mut self,
+        now: Now,
+        receipt: Receipt,
+        renewal: RenewalInput<'_>,
+        ticket: ResponseTicket,
+    ) -> Result<Option<GrantorResponse>, DenialKind> {
+        // The TTL may have been changed. `promised` has the longest one that an engine may rely on.
+        // If this node's configuration may be stale, the TTL may have grown, so the engine is told
+        // to try another node.
+        if renewal.age_ms > self.catalog.promised().checkout_ttl_ms {
+            return Err(self.stale_catalog_reason(now).unwrap_or(DenialKind::ReceiptExpired));
+        }
+        // A grantor without a valid lease can't tell which checkouts still run here: other nodes
+        // may have taken them over.
+        let right = self.granting_right(now);
+        if let GrantingRight::Denied(reason) = right {
+            return Err(reason);
+        }
+        match self.situation_of(now.steady, &receipt) {
+            Situation::RunsHere { renewed_at } => {
+                self.renew_running(now, right, receipt, renewed_at, renewal, ticket)
+            }
+            Situation::Inherited(lines) => {
+                self.enter_inherited_call(now, &receipt, lines);
+                let uncounted_ms = renewal.usage.uncounted_ms.min(renewal.age_ms);
+                self.billing.meter.time_before_move.insert(receipt.checkout, uncounted_ms);
+                self.renew_running(now, right, receipt, now.steady, renewal, ticket)
+            }
+            Situation::Elsewhere => self.start_move(now, receipt, renewal, ticket).map(|()| None),
+            Situation::Departing | Situation::InDoubt => Err(DenialKind::NotReady),
+            Situation::Ended => Err(DenialKind::ReceiptExpired),
+            // Once the record has ended, the call is `Ended` or `Elsewhere`.
+            Situation::Overdue => {
+                self.prove_claims(&receipt);
+                self.record_expiry(now, receipt.checkout);
+                self.end_checkout(now, receipt.checkout);
+                self.try_renew(now, receipt, renewal, ticket)
+            }
+        }
+    }
+
+    /// Changes nothing about the call.
+    fn situation_of(&mut self, now: Moment, receipt: &Receipt) -> Situation {
+        let id = receipt.checkout;
+        if let Some(lines) = self.inheritable_lines(now, receipt) {
+            return Situation::Inherited(lines);
+        }
+        match self.checkouts.get(id).map(|checkout| (checkout.state, checkout)) {
+            Some((CheckoutState::Running, checkout)) => {
+                let lines = &checkout.lines;
+                if self.is_reclaimed_in_error(receipt, lines)
+                    || self.is_inherited_in_error(receipt, lines)
+                    || self.would_shrink(&receipt.lines, lines)
+                {
+                    Situation::InDoubt
+                } else if self.catalog.held_until(checkout.renewed_at) <= now
+                    && !self.awaits_missing_units(now, id)
+                {
+                    Situation::Overdue
+                } else {
+                    Situation::RunsHere { renewed_at: checkout.renewed_at }
+                }
+            }
+            Some((CheckoutState::Departing, _)) => Situation::Departing,
+            Some((CheckoutState::Ended, _)) if self.is_from_current_epoch(receipt) => {
+                Situation::Ended
+            }
+            // With a receipt of another node or lease, the call may have continued after it ended here.
+            Some((CheckoutState::Ended, _)) | None => {
+                if self.has_ended_here(receipt)
+                    || self.billing.checkin_log.was_ended_by_previous_process(now, id)
+                {
+                    Situation::Ended
+                } else {
+                    Situation::Elsewhere
+                }
+            }
+        }
+    }
+
+    /// Renews a checkout that runs here, and was last renewed at `renewed_at`.
+    fn renew_running(
+        &mut self,
+        now: Now,
+        right: GrantingRight,
+        receipt: Receipt,
+        renewed_at: Moment,
+        renewal: RenewalInput<'_>,
+        ticket: ResponseTicket,
+    ) -> Result<Option<GrantorResponse>, DenialKind> {
+        self.prove_claims(&receipt);
+        self.complete_record(now.steady, &receipt);
+        // Switch to units of another license set if this node must give up the current ones.
+        // `old_lines` is `Some` after a switch. `missing_lines` then finds receipt lines whose
+        // units this node does not hold, or may not grant now.
+        let old_lines = self.switch_pool(now, right, receipt.checkout);
+        if let Some(lines) = self.missing_lines(right, receipt.checkout) {
+            if right != GrantingRight::Leased {
+                return Err(DenialKind::CutOff);
+            }
+            // The cluster took the units of these lines from this node (froze them) while it was
+            // isolated. A move gets them back.
+            self.start_move(now, Receipt { lines, ..receipt }, renewal, ticket)?;
+            return Ok(None);
+        }
+        // Until now, the engine has used the lines that the checkout had before `switch_pool`.
+        let used_lines =
+            old_lines.or_else(|| Some(self.checkouts.get(receipt.checkout)?.lines.clone()));
+        if let Some(lines) = used_lines {
+            self.count_time(&receipt, &lines, renewed_at, now.steady);
+            self.count_work(now.steady, &receipt, &lines, renewal.usage);
+        }
+        let uses_newest_key = self.catalog.receipt_keys.uses_newest_key(renewal.bytes);
+        Ok(Some(self.extend_checkout(now, &receipt, uses_newest_key, renewal.engine)))
+    }
+
+    /// Verifies and decodes a receipt that `client` presents. If the receipt was issued to a
+    /// *named* client (one with a certificate), it is valid for that client only, because others
+    /// may have seen it in a log. Administrators and other nodes (which use the wildcard id
+    /// `ClientId::ANYONE`) may present any receipt.
+    pub(crate) fn open_receipt(
+        &mut self,
+        now: Now,
+        client: ClientId,
+        receipt_bytes: &[u8],
+    ) -> Result<Receipt, DenialKind> {
+        if self.catalog.version() == 0 {
+            return Err(DenialKind::NotReady);
+        }
+        let receipt = self.catalog.receipt_keys.open(receipt_bytes).map_err(|error| {
+            // A newer catalog (the cluster-wide configuration) may have the receipt's key. That is
+            // possible even if the receipt looks forged. A key id has only one byte, so this node
+            // may have checked the receipt with another key that has the same id.
+            let may_lack_key =
+                matches!(error, ReceiptError::UnknownKey { .. } | ReceiptError::Forged);
+            match self.stale_catalog_reason(now) {
+                Some(reason) if may_lack_key => reason,
+                Some(_) | None => DenialKind::ReceiptInvalid,
+            }
+        })?;
+        let may_present =
+            !receipt.client.is_named() || client == receipt.client || client == ClientId::ANYONE;
+        if may_present { Ok(receipt) } else { Err(DenialKind::ReceiptInvalid) }
+    }
+
+    /// Renews a running checkout. Its deadline never becomes earlier. The response has a new
+    /// receipt only if the `presented` one is out of date.
+    fn extend_checkout(
+        &mut self,
+        now: Now,
+        presented: &Receipt,
+        uses_newest_key: bool,
+        engine: EngineSlot,
+    ) -> GrantorResponse {
+        self.observed.counters.renewed += 1;
+        let epoch = self.receipt_epoch();
+        let node = self.config.node;
+        let mut renewed_at = now.steady;
+        let mut reissue = None;
+        let mut is_in_use = true;
+        let mut was_elsewhere = false;
+        let ttl_ms = self.catalog.ttl_ms();
+        if let Some(checkout) = self.checkouts.get_mut(presented.checkout) {
+            checkout.renewed_at = checkout.renewed_at.max(now.steady);
+            checkout.ttl_ms = ttl_ms;
+            renewed_at = checkout.renewed_at;
+            is_in_use = checkout.usage.is_in_use();
+            // Units may arrive after their move has timed out. The retry then names the engine, and
+            // presents the receipt of a node that has given the checkout up.
+            let lacks_engine = checkout.origin.engine == EngineSlot::default();
+            was_elsewhere =
+                presented.node != node && checkout.origin.request != RequestId::default();
+            let is_up_to_date = uses_newest_key
+                && presented.node == node
+                && presented.tag == checkout.origin.tag
+                && presented.epoch == epoch
+                && presented.lines[..] == checkout.lines[..];
+            if !is_up_to_date {
+                reissue = Some((checkout.issued_at, checkout.origin, checkout.lines.clone()));
+            }
+            if lacks_engine {
+                self.checkouts.set_engine(presented.checkout, engine);
+            }
+        }
+        if !is_in_use || was_elsewhere {
+            self.count_renewed(
+                now.steady,
+                presented.checkout,
+                was_elsewhere.then_some(presented.node),
+            );
+        }
+        let newest_key = self.catalog.receipt_keys.newest();
+        let receipt = reissue.map(|(issued_at, origin, lines)| {
+            self.seal_receipt_with_key(newest_key, presented.checkout, issued_at, &origin, &lines)
+        });
+        GrantorResponse::Renewed { receipt, lifetime: self.catalog.lifetime_from(renewed_at) }
+    }
+}
