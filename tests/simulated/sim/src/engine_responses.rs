@@ -307,7 +307,7 @@ impl SimWorld {
     }
 
     /// Handles a successful renewal of the receipt `sent_receipt`. `new_receipt` replaces it, if
-    /// the node has issued a new one.
+    /// the node has issued a new one. If the call is over by now, the engine checks that one in.
     fn on_renewed(
         &mut self,
         engine: EngineIndex,
@@ -371,7 +371,6 @@ impl SimWorld {
                 self.event_counts.count("late renewal of a checkout that has moved on");
             }
             EngineStage::Idle { .. } | EngineStage::Requesting(_) | EngineStage::Licensed(_) => {
-                // The call has ended or expired. If the node has issued a new receipt, check it in.
                 self.event_counts.count("late renewal, nothing extended");
                 if let Some(new_receipt) = new_receipt {
                     self.check_in(engine, new_receipt, node);

@@ -162,23 +162,29 @@ impl RunPlan {
             autonomy_s: random_autonomy_s(seed, initial_timings.lease_ms),
             midnight_at: None,
         };
-        if profile == FaultProfile::Overlapping && rng.chance_per_mille(300) {
-            plan.midnight_at = Some(rng.below(heal_at));
+        plan.complete(seed, rng);
+        plan
+    }
+
+    /// Adapts the plan to the seed's mode, and draws its faults.
+    fn complete(&mut self, seed: u64, rng: &mut SeededRng) {
+        if self.profile == FaultProfile::Overlapping && rng.chance_per_mille(300) {
+            self.midnight_at = Some(rng.below(self.heal_at));
         }
-        if plan.has_unlimited_sets {
-            plan.sites = 2;
-            plan.machines = if profile == FaultProfile::SingleFault { 3 } else { 2 + rng.index(3) };
+        if self.has_unlimited_sets {
+            self.sites = 2;
+            self.machines =
+                if self.profile == FaultProfile::SingleFault { 3 } else { 2 + rng.index(3) };
         }
         if seed % FIRST_TENANT_SEED >= FIRST_DENSE_SEED {
-            plan.make_dense(seed, rng);
+            self.make_dense(seed, rng);
         }
-        let writes = if plan.has_unlimited_sets { 2 * MAX_WRITE_TIME } else { 0 };
-        plan.slowest_operation = plan.network.round_trip_time() + writes;
-        plan.faults = fault::schedule(&plan, rng);
-        for (at, timings) in &plan.timing_changes {
-            plan.faults.push((*at, SimFault::ChangeTimings(*timings)));
+        let writes = if self.has_unlimited_sets { 2 * MAX_WRITE_TIME } else { 0 };
+        self.slowest_operation = self.network.round_trip_time() + writes;
+        self.faults = fault::schedule(self, rng);
+        for (at, timings) in &self.timing_changes {
+            self.faults.push((*at, SimFault::ChangeTimings(*timings)));
         }
-        plan
     }
 
     /// Whether a quorum remains, and a fault begins only when the cluster has recovered from the last.
@@ -393,7 +399,7 @@ mod tests {
 
     #[test]
     fn every_plan_has_timings_that_a_cluster_accepts() {
-        for seed in 0..500 {
+        for seed in (0..500).chain(FIRST_DENSE_SEED..FIRST_DENSE_SEED + 500) {
             let plan = RunPlan::new(seed, &mut SeededRng::new(seed));
             assert_eq!(plan.initial_timings.validate(), Ok(()), "seed {seed}");
         }

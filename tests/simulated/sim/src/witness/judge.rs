@@ -122,29 +122,17 @@ impl Judge<'_> {
         let is_whole = record.callers.recorded_s * 1_000 == span_ms.end - span_ms.start;
         let is_exact = is_whole && uncertain_s == 0;
         let truth = self.truth.failures_in(span_ms, |call| call.failure == failure);
-        // A marked count may lack the calls of its unknown seconds, and no others.
+        // In its unknown seconds, a marked count may miss each failure, and take each caller for one.
         let span_s = (span_ms.end - span_ms.start) / 1_000;
         let unknown_s = uncertain_s + span_s.saturating_sub(record.callers.recorded_s);
-        let least =
-            truth.start().saturating_sub(self.most_failures_in(span_ms, unknown_s, failure));
-        require(name(failure), count, &(least..=*truth.end()))?;
-        Ok((count, is_exact))
-    }
-
-    /// The most failures that can belong to so many seconds of a span.
-    fn most_failures_in(&self, span_ms: &Range<u64>, seconds: u64, failure: CallFailure) -> u64 {
-        if seconds == 0 {
-            return 0;
-        }
-        let in_second = |from_ms: u64| {
-            *self
-                .truth
-                .failures_in(&(from_ms..from_ms + 1_000), |call| call.failure == failure)
-                .end()
+        let failures = |second: &Range<u64>| {
+            *self.truth.failures_in(second, |call| call.failure == failure).end()
         };
-        let mut by_second: Vec<u64> = span_ms.clone().step_by(1_000).map(in_second).collect();
-        by_second.sort_unstable();
-        by_second.iter().rev().zip(0..seconds).map(|(failures, _)| failures).sum()
+        let missed = sum_of_busiest(span_ms, unknown_s, failures);
+        let served = sum_of_busiest(span_ms, unknown_s, |second| self.truth.served_in(second));
+        let bounds = truth.start().saturating_sub(missed)..=truth.end() + missed + served;
+        require(name(failure), count, &bounds)?;
+        Ok((count, is_exact))
     }
 
     fn check_denials(&self, span_ms: &Range<u64>, failure: CallFailure) -> Finding {
@@ -228,6 +216,18 @@ fn units_in_force(kind: SceneKind) -> u64 {
             | SceneKind::EngineCrash
     );
     if is_backup_on_standby { PRODUCTION_UNITS } else { PRODUCTION_UNITS + BACKUP_UNITS }
+}
+
+/// The largest sum that `count` gives for so many seconds of a span.
+fn sum_of_busiest(span_ms: &Range<u64>, seconds: u64, count: impl Fn(&Range<u64>) -> u64) -> u64 {
+    if seconds == 0 {
+        return 0;
+    }
+    let starts_ms = span_ms.clone().step_by(1_000);
+    let mut counts: Vec<u64> =
+        starts_ms.map(|from_ms| count(&(from_ms..from_ms + 1_000))).collect();
+    counts.sort_unstable();
+    counts.iter().rev().zip(0..seconds).map(|(count, _)| count).sum()
 }
 
 /// Widens a range by 2 %, and by at least one unit.

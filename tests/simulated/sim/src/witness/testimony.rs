@@ -101,6 +101,10 @@ impl Testimony {
         must.count() as u64..=may.count() as u64
     }
 
+    pub(super) fn served_in(&self, span_ms: &Range<u64>) -> u64 {
+        self.served_at_ms.iter().filter(|at_ms| span_ms.contains(at_ms)).count() as u64
+    }
+
     /// Whether an engine got a second grant for a hedged request, and could not return it at once.
     pub(super) fn has_stranded_grant(&self, span_ms: &Range<u64>) -> bool {
         let mut grants =

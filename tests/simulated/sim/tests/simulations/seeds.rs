@@ -4,14 +4,15 @@
 //! `LEASEHOLD_SIM_SEEDS` sets the number of seeds. The default is 300.
 
 use leasehold_sim::{
-    FIRST_TENANT_SEED, SeedReport, SeedsSummary, TO_THE_END, missing_kinds, run_many,
-    run_tenants_many, run_traced, run_two_sites_many, unknown_kinds,
+    FIRST_DENSE_SEED, FIRST_TENANT_SEED, SeedReport, SeedsSummary, TO_THE_END, missing_kinds,
+    run_many, run_tenants_many, run_traced, run_two_sites_many, unknown_kinds,
 };
 
 /// Every frequent kind of event occurs in this many seeds.
 const DEFAULT_SEEDS: u64 = 300;
 /// Enough for every scene, and for every frequent kind of event with tenants.
 const TENANT_SEEDS: u64 = 120;
+const DENSE_SEEDS: u64 = 24;
 
 #[test]
 fn the_first_seeds_of_each_mode_break_no_rule() {
@@ -27,6 +28,18 @@ fn no_unit_is_granted_twice_and_all_clusters_recover() {
     let seeds = std::env::var("LEASEHOLD_SIM_SEEDS").ok();
     let seeds = seeds.and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_SEEDS);
     require_success(&run_many(0..seeds, TO_THE_END));
+}
+
+#[test]
+#[ignore = "computes for long: make system-test"]
+fn dense_seeds_break_no_rule_and_serve_callers_while_faults_stay() {
+    let [plain, _, two_sites] = [run_many, run_tenants_many, run_two_sites_many].map(|run_mode| {
+        let summary = run_mode(FIRST_DENSE_SEED..FIRST_DENSE_SEED + DENSE_SEEDS, TO_THE_END);
+        require_success(&summary);
+        summary.event_counts
+    });
+    assert!(plain.get("callers served by a quorum while faults stayed") > 0);
+    assert!(two_sites.get("callers served by a site without a quorum while faults stayed") > 0);
 }
 
 /// Each has a sequence of faults that few seeds have.
