@@ -55,14 +55,14 @@ impl InjectedBug {
     /// need not search for one.
     pub const ALL: [(&'static str, InjectedBug, u64); 33] = [
         ("acknowledges-before-sync", Self::AcknowledgesBeforeSync, 0),
-        ("refused-join-votes", Self::RefusedJoinVotes, 18),
+        ("refused-join-votes", Self::RefusedJoinVotes, 176),
         ("init-after-join", Self::InitAfterJoin, 0),
-        ("callback-skipped", Self::CallbackSkipped, 1),
-        ("old-directory-votes", Self::OldDirectoryVotes, 257),
+        ("callback-skipped", Self::CallbackSkipped, 2),
+        ("old-directory-votes", Self::OldDirectoryVotes, 276),
         ("duplicate-process-votes", Self::DuplicateProcessVotes, 4),
         ("member-skips-join", Self::MemberSkipsJoin, 1),
         ("max-term-accepted", Self::MaxTermAccepted, 8),
-        ("duplicate-processes-fight", Self::DuplicateProcessesFight, 1),
+        ("duplicate-processes-fight", Self::DuplicateProcessesFight, 5),
         ("restored-grants-at-once", Self::RestoredGrantsAtOnce, 1),
         ("engines-overstay", Self::EnginesOverstay, 0),
         ("old-build-announces-new-level", Self::OldBuildAnnouncesNewLevel, 7),

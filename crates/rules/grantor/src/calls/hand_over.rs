@@ -101,6 +101,7 @@ impl Grantor {
             // A grantor whose lease has ended can't tell which checkouts still run here: other
             // nodes may have taken them over.
             Ok(_) if self.no_lease_reason(now).is_some() => Some(HandOverOutcome::NotNow),
+            Ok(receipt) if self.awaits_engine(now.steady, &receipt) => Some(self.outcome_to_wait()),
             Ok(receipt) => self.start_hand_over(now, receipt, to, ticket),
             // The other node has verified the receipt, so it is genuine. This grantor may not have
             // the key yet.
@@ -115,8 +116,7 @@ impl Grantor {
     /// Answers the requests whose commit is slow. Their checkouts keep departing, and the other node
     /// finds them in a later view.
     pub(crate) fn answer_slow_hand_overs(&mut self, now: Now) {
-        let outcome =
-            if self.level >= SOON_LEVEL { HandOverOutcome::Soon } else { HandOverOutcome::NotNow };
+        let outcome = self.outcome_to_wait();
         while let Some((_, id)) =
             self.outgoing_moves.answers_due.pop_front_if(|(at, _)| *at <= now.steady)
         {
@@ -125,6 +125,10 @@ impl Grantor {
                 self.answer(ticket, GrantorResponse::HandOver(outcome));
             }
         }
+    }
+
+    fn outcome_to_wait(&self) -> HandOverOutcome {
+        if self.level >= SOON_LEVEL { HandOverOutcome::Soon } else { HandOverOutcome::NotNow }
     }
 
     /// Returns the outcome if it is known at once. `None`: the response is deferred until the

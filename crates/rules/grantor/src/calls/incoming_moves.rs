@@ -364,6 +364,7 @@ impl Grantor {
             // Record the checkout even if it has ended here or no request waits for it any longer.
             // Its engine may have continued at another node, and still use these units.
             self.observed.counters.reclaimed += 1;
+            self.remember_late_arrival(now.steady, id);
             self.record_moved_checkout(now, id, tag, lines, Vec::new());
             self.schedule_merge(now, id);
             lines = excess;

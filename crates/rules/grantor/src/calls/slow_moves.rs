@@ -10,6 +10,9 @@
 //! | the ledger has withheld them | takes a substitute |
 //! | their node's lease has ended, but the reclaim was not sent | finds them here, because the next operation reclaims them |
 //!
+//! Units that arrive late wait some seconds for their engine. Otherwise an engine that asks another node
+//! each time would pull them from node to node, and never meet them.
+//!
 //! Only a renewal starts the next step, with its own receipt, age and usage. A move that simply stayed would
 //! never become urgent, would block newer receipts, and would bill the work of a denied renewal.
 
@@ -24,12 +27,18 @@ use crate::Grantor;
 use crate::calls::checkout_moves::{CheckoutMove, SourceNode};
 use crate::calls::hand_over::{ExpiringCheckoutSet, to_allocation_lines};
 use crate::calls::states::MovePhase;
+use crate::receipt::Receipt;
 
 /// How long an attempt is remembered: enough for an engine to ask the other nodes and come back.
 pub(crate) const RETRY_MEMORY_MS: u64 = 8_000;
 
+/// Units wait for their engine for a fifth of a lifetime. It may be unable to come back, and then needs the rest.
+const WAIT_TTL_DIVISOR: u64 = 5;
+
 #[derive(Debug, Default)]
 pub(crate) struct SlowMoves {
+    /// The checkouts that have arrived while no renewal waited.
+    unmet: ExpiringCheckoutSet,
     findings: BTreeMap<CheckoutId, Finding>,
     expiries: ExpiringCheckoutSet,
     /// Moves that timed out while they waited for the next operation. If that left between two
@@ -129,6 +138,21 @@ impl Grantor {
             let lines = to_allocation_lines(&timed_out.receipt.lines);
             self.moves.slow.remember(now, id, Finding { lines, place: UnitsPlace::LiveAt(source) });
         }
+    }
+
+    /// Call this when the units of a checkout arrive.
+    pub(crate) fn remember_late_arrival(&mut self, now: Moment, id: CheckoutId) {
+        if self.moves.get(id).is_none() {
+            let wait_ms = self.catalog.timings().checkout_ttl_ms / WAIT_TTL_DIVISOR;
+            self.moves.slow.unmet.take_expired(now, 2);
+            self.moves.slow.unmet.insert(id, now + wait_ms);
+        }
+    }
+
+    /// Whether the units have just arrived, and the engine has not been here for its new receipt.
+    pub(crate) fn awaits_engine(&self, now: Moment, presented: &Receipt) -> bool {
+        let until = self.moves.slow.unmet.expires_at(presented.checkout);
+        until.is_some_and(|until| now < until) && !self.is_from_current_epoch(presented)
     }
 
     /// Lets a new move skip the steps that an earlier attempt has taken.

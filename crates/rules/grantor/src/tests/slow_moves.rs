@@ -108,6 +108,21 @@ fn a_node_answers_a_hand_over_before_its_slow_commit() {
     assert_eq!(fixture.grantor.status().counters.handed_over, 1);
 }
 
+#[test]
+fn units_that_arrive_late_wait_some_seconds_for_their_engine() {
+    let (mut fixture, receipt) = with_call_at_node_2();
+    fixture.freeze(2);
+    renew_in_vain(&mut fixture, &receipt);
+    fixture.is_connected = true;
+    fixture.deliver_operation(&fixture.unanswered_operation());
+    for (after_ms, outcome) in [(0, HandOverOutcome::Soon), (6_000, HandOverOutcome::Moved)] {
+        fixture.draw_at(3, FIRST_POOL, 1);
+        fixture.advance(after_ms);
+        let hand_over = fixture.hand_over(&receipt, 3);
+        assert_eq!(fixture.answer(hand_over), Some(&GrantorResponse::HandOver(outcome)));
+    }
+}
+
 /// Regression: the record named the call as gone, so no node renewed it.
 #[test]
 fn a_call_keeps_its_unlimited_unit_if_its_node_crashes_before_the_commit_of_its_hand_over() {

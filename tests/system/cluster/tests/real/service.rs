@@ -14,7 +14,7 @@ use leasehold_cluster_tests::phone_lines::{
 };
 use leasehold_cluster_tests::{
     Cluster, ClusterSettings, EngineGroup, HANGING_SYNC, NetworkMode, RESUMPTION_MS,
-    assert_not_over_issued, run_admin, sleep_for, wait_for_running_calls,
+    assert_not_over_issued, fetch_metric, run_admin, sleep_for, wait_for_running_calls,
 };
 use leasehold_local_cluster::loads::DenialsByLoad;
 use leasehold_local_cluster::use_log::UseLog;
@@ -188,10 +188,12 @@ async fn syncs_of_one_second_lose_no_call_that_moves() {
     scene.delay_all_syncs(Duration::from_secs(1));
     scene.cluster.cut_both_ways(ENGINE_PARTY, follower);
     sleep_for(SLOW_DISK_TIME).await;
+    let metrics = scene.cluster.layout(follower).ports.http;
+    let moved = fetch_metric(metrics, "leasehold_checkouts_handed_over_total").await;
     scene.cluster.heal();
     scene.delay_all_syncs(Duration::ZERO);
     let row = scene.measure("syncs take 1 s, and no engine reaches one node").await;
-    assert_eq!(row.calls_lost, 0, "{row}");
+    assert!(row.calls_lost == 0 && moved > Some(20), "{moved:?} calls moved: {row}");
 }
 
 /// Nodes that stop together may have no quorum to list their calls, so this is like three crashes.
@@ -274,7 +276,10 @@ impl ServiceScene {
 
     fn delay_all_syncs(&self, delay: Duration) {
         for id in NODES {
-            self.cluster.delay_syncs(id, delay);
+            self.cluster.delay_syncs(
+                id,
+                delay * std::env::var("TMP_PERCENT").map_or(100, |p| p.parse().unwrap()) / 100,
+            );
         }
     }
 
