@@ -35,6 +35,7 @@ pub(crate) async fn run_history(world: &mut MembersWorld, seed: u64) -> anyhow::
     world.timings = Timings::default();
     let leader = world.form_healthy_cluster(3).await?;
     world.engines.double_calls();
+    world.engines.retry_in_turn();
     world.network.set_timeout("/Append", OBSERVATION_TIME);
     world.network.set_timeout("/Vote", OBSERVATION_TIME);
     if let Some(InjectedBug::Disk(bug)) = world.bug {

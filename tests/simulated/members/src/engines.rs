@@ -61,6 +61,7 @@ struct FleetState {
     /// The number of calls whose checkout has expired, because no grantor renewed it.
     lost_calls: u64,
     units_per_checkout: u64,
+    retries_in_turn: bool,
     /// Describes the first time that engines held more units than are entitled.
     over_issue: Option<String>,
     /// The newest process that has denied a receipt as not authentic; 0 if none has.
@@ -107,6 +108,7 @@ impl EngineFleet {
             granted: 0,
             lost_calls: 0,
             units_per_checkout: UNITS_PER_CHECKOUT,
+            retries_in_turn: false,
             over_issue: None,
             last_rejecting_process: 0,
             overstay,
@@ -143,6 +145,12 @@ impl EngineFleet {
     pub(crate) fn double_calls(&self) {
         self.lock().units_per_checkout = 1;
         self.start_engines(ENGINES..2 * ENGINES);
+    }
+
+    /// From now on, a renewal is retried at node after node, as the API asks. By chance, an engine that
+    /// picks at random would not come back to the node that has its units by now.
+    pub(crate) fn retry_in_turn(&self) {
+        self.lock().retries_in_turn = true;
     }
 
     pub(crate) fn last_process_that_rejected_a_receipt(&self) -> u64 {
@@ -187,6 +195,14 @@ impl EngineFleet {
         let running: Vec<u64> = state.grantors.keys().copied().collect();
         let process = state.rng.pick(&running)?;
         state.grantors.get(&process).cloned()
+    }
+
+    fn grantor_after(&self, failed: Option<&GrantorEndpoint>) -> Option<GrantorEndpoint> {
+        let random = self.random_grantor();
+        let state = self.lock();
+        let Some(failed) = failed.filter(|_| state.retries_in_turn) else { return random };
+        let later = state.grantors.range(failed.process + 1..);
+        later.chain(&state.grantors).map(|(_, grantor)| grantor.clone()).next()
     }
 
     fn random_below(&self, end: u64) -> u64 {
@@ -236,7 +252,7 @@ impl FleetEngine {
             if self.fleet.random_below(100) < MOVE_PERCENT {
                 self.grantor = self.fleet.random_grantor();
             }
-            // Retry at random grantors until one renews, or the checkout expires.
+            // Retry at other grantors until one renews, or the checkout expires.
             checkout = loop {
                 if Instant::now() >= until {
                     self.fleet.trace.record(format_args!("engine {} loses its call", self.number));
@@ -246,7 +262,7 @@ impl FleetEngine {
                 if let Some(renewed) = self.renew(&checkout).await {
                     break renewed;
                 }
-                self.grantor = self.fleet.random_grantor();
+                self.grantor = self.fleet.grantor_after(self.grantor.as_ref());
                 sleep(RETRY_DELAY).await;
             };
             self.fleet.record_in_use(self.number, units, checkout.sent_at + checkout.valid_for);
