@@ -276,7 +276,8 @@ impl SimWorld {
         let lease = self.plan.timings.lease_ms * MS;
         let content = self.read_receipt(&receipt);
         let max_leases = if self.plan.profile == FaultProfile::LongPartitions { 16 } else { 8 };
-        let is_short = self.plan.is_dense && self.rng.chance_per_mille(600);
+        let is_short =
+            self.plan.is_dense && !self.plan.targets_returns && self.rng.chance_per_mille(600);
         let duration = self.rng.between(lease / 4, if is_short { 1 } else { max_leases } * lease);
         let ends_at = if self.is_healed { FOREVER } else { self.now + duration };
         let (id, lines) = (content.checkout, &content.lines);

@@ -7,7 +7,7 @@ use leasehold_ledger::time::Timings;
 
 use crate::clock::{MS, SECOND, TrueTime};
 use crate::event::{EngineIndex, MachineIndex};
-use crate::plan::{FaultProfile, RunPlan};
+use crate::plan::{FaultProfile, RunPlan, SLOW_SYNCS};
 use crate::rng::SeededRng;
 use crate::tenants::TenantFault;
 
@@ -167,6 +167,7 @@ pub(crate) fn schedule(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(TrueTime, Si
         FaultProfile::SingleFault if plan.loses_site => return Vec::new(),
         FaultProfile::SingleFault => sequential_faults(plan, rng),
         FaultProfile::Overlapping => overlapping_faults(plan, rng),
+        FaultProfile::LongPartitions if plan.targets_returns => return brief_isolations(plan, rng),
         FaultProfile::LongPartitions if plan.targets_autonomy && plan.autonomy_s.is_some() => {
             isolations_within_autonomy(plan, rng)
         }
@@ -248,6 +249,19 @@ fn isolations_within_autonomy(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(TrueT
     faults
 }
 
+/// A node of the east is isolated for just over a lease, once in each lifetime of a checkout.
+fn brief_isolations(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(TrueTime, SimFault)> {
+    let lease = plan.timings.lease_ms * MS;
+    let period = lease + plan.timings.unfreeze_after_ms() * MS;
+    let starts = (0..).map(|round| 2 * lease + round * period).take_while(|at| *at < plan.heal_at);
+    let isolate = |at| {
+        let victim = FaultTarget::Machine(2 * rng.index(plan.machines.div_ceil(2)));
+        let lasts = lease * 5 / 4 + rng.below(lease / 4);
+        (at, SimFault::Isolate { victim, lasts, with_engines: true, is_one_way: false })
+    };
+    starts.map(isolate).collect()
+}
+
 /// One fault at a time, with enough time in between for the cluster to recover.
 fn sequential_faults(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(TrueTime, SimFault)> {
     let lease = plan.timings.lease_ms * MS;
@@ -276,6 +290,10 @@ fn random_single_fault(plan: &RunPlan, rng: &mut SeededRng) -> (SimFault, TrueTi
     let longest = if plan.is_dense { plan.timings.checkout_ttl_ms * MS * 3 / 2 } else { 2 * lease };
     let lasts = rng.between(lease / 10, longest);
     let with_engines = rng.chance_per_mille(500);
+    // On slow disks, the calls of a healthy node have the longest way.
+    if plan.network.commit_delay == SLOW_SYNCS && rng.chance_per_mille(400) {
+        return (SimFault::PartitionEngines { victim, lasts: longest }, longest);
+    }
     match rng.below(8) {
         0 | 1 => (SimFault::Crash { victim, downtime: lasts, is_proven: true }, lasts),
         2 => (SimFault::Crash { victim, downtime: lasts, is_proven: false }, lasts),

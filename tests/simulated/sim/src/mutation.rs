@@ -73,7 +73,7 @@ mutations! {
         => ["although its lease"],
     /// Leases: the holder of a lease counts from its newest heartbeat, even if an older one
     /// was acknowledged.
-    HolderCountsFromAnswer = ("a node counts its lease from a later heartbeat", 629)
+    HolderCountsFromAnswer = ("a node counts its lease from a later heartbeat", 40_000_122)
         => ["although its lease"],
     /// Leases: the holder of a lease keeps granting and renewing after the end of the lease.
     HolderKeepsGranting = ("a node grants and renews after its lease has ended", 3)
@@ -85,7 +85,7 @@ mutations! {
     LeaseEndedEarly = ("the leader ends a lease after half its time", 5)
         => ["although its lease"],
     /// Lease end: a freeze does not check that it names the newest heartbeat.
-    FreezeWithoutCompare = ("a freeze ignores a newer heartbeat", 1682)
+    FreezeWithoutCompare = ("a freeze ignores a newer heartbeat", 40_000_122)
         => ["although its lease"],
     /// Lease end: a leader counts from its election, and not from the heartbeats that it has
     /// applied.
@@ -128,7 +128,7 @@ mutations! {
         => ["engines may use"],
     /// Checkout moves (ADR 6): the ledger forgets where a checkout went while engines may still
     /// show its old receipt.
-    ForwardingRecordDroppedAtOnce = ("the ledger forgets where a checkout has moved", 393)
+    ForwardingRecordDroppedAtOnce = ("the ledger forgets where a checkout has moved", 40_000_006)
         => [LOST_CALL_PREFIX, "engines may use"],
     /// Checkout moves (ADR 12): the ledger forgets where merged units were while receipts still
     /// name that place.
@@ -147,7 +147,7 @@ mutations! {
     UsedUnitsReturned = ("a node returns units in use after a recall", 0)
         => ["has granted"],
     /// A grantor that gives up its lease returns units in use, too.
-    UsedUnitsClosed = ("a stopping node returns units in use", 4)
+    UsedUnitsClosed = ("a stopping node returns units in use", 40_000_001)
         => ["engines may use"],
     /// Changed timings: frozen units are released by the new timings, although earlier promises
     /// were made by the old ones.
@@ -231,7 +231,7 @@ mutations! {
     CheckoutNeedsNoPermit = ("a new checkout needs no permit", 1_000_000_002)
         => ["above its cap"],
     /// Caps: a node takes a call over only if a permit is free.
-    RunningCallNeedsPermit = ("a running call needs a permit", 1_000_000_097)
+    RunningCallNeedsPermit = ("a running call needs a permit", 1_040_000_008)
         => ["quota from node", "QUOTA from node"],
     /// Caps: the ledger gives no permits for running calls that lack them.
     PermitsNotOverdrawn = ("missing permits are not overdrawn", 1_000_000_011)
@@ -312,8 +312,8 @@ mutations! {
     MoveDropsTenant = ("a move drops the tenant", 1_000_000_014)
         => ["scene: calls above the cap"],
     /// Upgrades: nodes issue receipts that the previous release can't read.
-    NewReceiptBelowLevel = ("a new receipt is issued below its level", 1_000_000_028)
-        => ["receipt_invalid after"],
+    NewReceiptBelowLevel = ("a new receipt is issued below its level", 1_000_000_059)
+        => ["receipt_invalid from node", "RECEIPT_INVALID from node"],
     /// Metering: a segment reaches the ledger without its tally by tenant.
     UsageWithoutTenant = ("usage loses its tenant", 1_000_000_002)
         => ["usage by tenant"],
@@ -324,7 +324,7 @@ mutations! {
     WaitCountedFromFreeze = ("frozen units wait from the freeze", 9)
         => ["service: late denial in LongOutage"],
     /// Unfreezing: the wait begins with the last heartbeat, although the node granted after it.
-    WaitCountedFromHeartbeat = ("frozen units wait from the last heartbeat", 3)
+    WaitCountedFromHeartbeat = ("frozen units wait from the last heartbeat", 40_000_027)
         => ["unfrozen while"],
     /// Planned stops: the ledger does not learn which calls were running.
     CallsNotListed = ("a stopping node lists no calls", 0)
@@ -354,10 +354,10 @@ mutations! {
     StandbyUnitsFreed = ("standby units are freed after one lease", 2_000_000_008)
         => ["a disk records"],
     /// Unlimited autonomy: a fence frees the units of a machine that is off, although it may boot again.
-    PoweredOffFrees = ("a powered-off node loses its unlimited units", 2_000_000_030)
+    PoweredOffFrees = ("a powered-off node loses its unlimited units", 2_040_000_090)
         => ["a disk records"],
     /// Unlimited autonomy: the removal of a node frees its units.
-    RemovalFrees = ("a removal frees unlimited units", 2_000_000_013)
+    RemovalFrees = ("a removal frees unlimited units", 2_040_000_042)
         => ["a disk records"],
     /// Unlimited autonomy: a new lease frees the units of the old one.
     OpenLeaseFrees = ("a new lease frees unlimited units", 2_000_000_001)
@@ -381,14 +381,14 @@ mutations! {
     ActivationNotReported = ("an activation is never reported", 2_000_000_003)
         => ["never counts"],
     /// Unlimited autonomy: an adopted activation stays on the disk.
-    ActivationReportedTwice = ("an activation is reported twice", 2_000_000_158)
+    ActivationReportedTwice = ("an activation is reported twice", 2_000_000_065)
         => ["counts twice"],
     /// Checkout moves: a checkout expires while its node reclaims some of its units, and is renewed with
     /// those alone.
-    ReturningCallShrinks = ("a renewal shrinks a returning call", 10_000_003)
+    ReturningCallShrinks = ("a renewal shrinks a returning call", 40_000_187)
         => ["licenses a call that uses"],
     /// Checkout moves: each renewal begins a slow move from the start.
-    SlowMoveStartsOver = ("a slow move starts over", 10_000_000)
+    SlowMoveStartsOver = ("a slow move starts over", 40_000_024)
         => [LOST_CALL_PREFIX],
     /// Autonomy: a node without a lease renews none of its calls.
     IsolatedHolderRefuses = ("isolated holders refuse renewals", 2_010_000_000)

@@ -1,6 +1,5 @@
 //! In dense seeds, independent engines change nodes without need, and aim at the worst moment for it.
 
-use crate::clock::MS;
 use crate::engine::{EngineRpc, EngineStage, NodeSlot};
 use crate::event::EngineIndex;
 use crate::world::SimWorld;
@@ -31,7 +30,7 @@ impl SimWorld {
         let clock = &self.machines[call.machine].clock;
         let held_ms = timings.extend_for_drift(timings.checkout_ttl_ms);
         let expires_at = clock.true_time_of(clock.moment(call.renewed_at) + held_ms, 0);
-        let early = delay + self.rng.below(self.plan.slowest_operation + 10 * MS);
+        let early = delay + self.rng.below(self.plan.network.commit_delay.max);
         let planned_return = slot.zip(Some(state.clock.moment(expires_at.saturating_sub(early))));
         if let EngineStage::Licensed(call) = &mut self.engines[engine].stage {
             call.planned_return = planned_return;

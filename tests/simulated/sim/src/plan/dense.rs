@@ -2,7 +2,7 @@
 
 use leasehold_ledger::time::Timings;
 
-use super::{FaultProfile, RETRY_SLACK_MS, RunPlan, SLOW_SYNCS, random_autonomy_s};
+use super::{FaultProfile, RETRY_SLACK_MS, RunPlan, SLOW_COMMITS, SLOW_SYNCS, random_autonomy_s};
 use crate::clock::MS;
 use crate::rng::SeededRng;
 
@@ -26,6 +26,9 @@ impl RunPlan {
             FaultProfile::LongPartitions => {
                 self.targets_autonomy = rng.chance_per_mille(400);
                 self.narrow_margin(rng);
+                if self.targets_autonomy && rng.chance_per_mille(600) {
+                    self.target_returns();
+                }
             }
         }
     }
@@ -46,10 +49,22 @@ impl RunPlan {
             self.network.late_per_mille = 0;
             self.keep_timings(Timings::default());
             self.autonomy_s = random_autonomy_s(seed, self.timings.lease_ms);
-            self.heal_at = 8 * self.lease();
+            self.heal_at = 12 * self.lease();
             return;
         }
         self.heal_at = self.heal_at.max(3 * self.timings.checkout_ttl_ms * MS);
+    }
+
+    /// Lets many calls leave a node with an autonomy, and gives their return the time of a slow commit.
+    fn target_returns(&mut self) {
+        self.targets_returns = true;
+        self.sites = 2;
+        self.max_units = 2 * self.engines as u64;
+        self.roaming_per_mille = 0;
+        self.autonomy_s = Some(self.timings.checkout_ttl_ms.div_ceil(1_000));
+        self.network.speed_up();
+        self.network.commit_delay = SLOW_COMMITS;
+        self.keep_timings(self.initial_timings);
     }
 
     /// A wide margin hides a wrong allowance for the drift of clocks.

@@ -57,6 +57,8 @@ pub(crate) struct RunPlan {
     pub(crate) repeats_freezes: bool,
     /// Whether the long partitions all hit a node with an autonomy.
     pub(crate) targets_autonomy: bool,
+    /// Whether that node then stays connected until the checkouts of the calls that left it expire.
+    pub(crate) targets_returns: bool,
     pub(crate) has_unlimited_sets: bool,
     pub(crate) machines: usize,
     pub(crate) sites: usize,
@@ -150,6 +152,7 @@ impl RunPlan {
                 || rng.chance_per_mille(600),
             repeats_freezes: seed.is_multiple_of(11),
             targets_autonomy: seed % 32 == 15,
+            targets_returns: false,
             has_unlimited_sets: seed >= FIRST_TWO_SITE_SEED,
             machines,
             sites: if rng.chance_per_mille(300) { 1 } else { 2 },
