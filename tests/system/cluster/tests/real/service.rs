@@ -276,10 +276,7 @@ impl ServiceScene {
 
     fn delay_all_syncs(&self, delay: Duration) {
         for id in NODES {
-            self.cluster.delay_syncs(
-                id,
-                delay * std::env::var("TMP_PERCENT").map_or(100, |p| p.parse().unwrap()) / 100,
-            );
+            self.cluster.delay_syncs(id, delay);
         }
     }
 
