@@ -11,7 +11,7 @@ use leasehold_clock::Clock;
 use super::ChaosRun;
 use super::checker::Outage;
 use super::load::engine_party_at;
-use super::processes::RECLAIM_MARGIN_MS;
+use crate::denials::RESUMPTION_MS;
 use crate::wait::sleep_for;
 
 /// Round trips between sites: from a metropolitan area to two continents.
@@ -54,7 +54,7 @@ impl ChaosRun {
         sleep_for(Duration::from_millis(self.longest_partition_ms())).await;
         self.cluster.heal();
         self.checker.note_outage(Outage {
-            span_ms: from_ms..Clock::Steady.now() + RECLAIM_MARGIN_MS,
+            span_ms: from_ms..Clock::Steady.now() + RESUMPTION_MS,
             engines: Some(self.load.engines().engines_at(&format!("site-{node}"))),
         });
     }

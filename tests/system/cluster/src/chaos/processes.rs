@@ -9,6 +9,7 @@ use leasehold_clock::Clock;
 use super::checker::Outage;
 use super::network::CutDirection;
 use super::{ChaosFault, ChaosRun};
+use crate::denials::RESUMPTION_MS;
 
 /// The longest time until a service manager or an operator starts a killed node again.
 const MAX_DOWNTIME_MS: u64 = 6_000;
@@ -132,7 +133,7 @@ impl ChaosRun {
         for id in &self.members {
             self.cluster.process(*id).resume();
         }
-        let span_ms = from_ms..Clock::Steady.now() + RECLAIM_MARGIN_MS;
+        let span_ms = from_ms..Clock::Steady.now() + RESUMPTION_MS;
         self.checker.note_outage(Outage { span_ms, engines: None });
     }
 
@@ -146,4 +147,4 @@ impl ChaosRun {
 }
 
 /// How long an engine may take to find a node that is back, and to reclaim its checkout there.
-pub(super) const RECLAIM_MARGIN_MS: u64 = 2_000;
+const RECLAIM_MARGIN_MS: u64 = 2_000;
