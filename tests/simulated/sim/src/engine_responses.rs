@@ -219,8 +219,7 @@ impl SimWorld {
         // A grant with most of its TTL left can't expire in transit, unless a fault delayed it.
         let is_fresh = valid_for_ms > self.plan.timings.checkout_ttl_ms / 2;
         let has_expired = valid_until <= moment && rpc.delivery == DeliveryOutcome::Delivered;
-        if is_fresh && has_expired && self.unready_reason_since(rpc.machine, rpc.sent_at).is_none()
-        {
+        if is_fresh && has_expired && self.was_ready_since(rpc.machine, rpc.sent_at) {
             self.record_violation(format!("engine {engine} got a grant that had already expired"));
         }
         match &self.engines[engine].stage {

@@ -247,7 +247,7 @@ impl SimWorld {
         let direction = if is_back { "back" } else { "forward" };
         self.event_counts.count(&format!("fault wall clock stepped {direction}"));
         self.machines[machine].clock.step_wall(by_ms);
-        self.mark_unhealthy(machine, "its wall clock was set");
+        self.mark_unhealthy(machine);
     }
 
     /// Pauses a process. If `is_suspended`, its steady clock stops, too.

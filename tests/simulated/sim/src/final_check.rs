@@ -57,8 +57,7 @@ impl SimWorld {
         }
         self.is_healed = true;
         if self.plan.network.speed_up() {
-            (0..self.machines.len())
-                .for_each(|machine| self.mark_unhealthy(machine, "it was slow"));
+            (0..self.machines.len()).for_each(|machine| self.mark_unhealthy(machine));
         }
         self.raft.no_leader_until = 0;
         self.raft.stalled_until = 0;

@@ -11,9 +11,10 @@ use leasehold_ledger::LeaseRecord;
 use crate::clock::{MS, SECOND, TrueTime};
 use crate::event::{MachineIndex, ProcessIndex};
 use crate::network::NetworkPeer;
+use crate::process::SimProcess;
 use crate::world::SimWorld;
 
-/// Since when a machine has been healthy, and why it was not healthy before.
+/// Since when a machine has been healthy, and which faults have hit it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MachineHealth {
     /// Since when the machine has been healthy. A change of the leader always interrupts this,
@@ -34,8 +35,6 @@ pub(crate) struct MachineHealth {
     unhealthy_since: TrueTime,
     /// How long the machine was unhealthy the last time.
     unhealthy_for: TrueTime,
-    /// Why the machine is unhealthy, or was the last time.
-    reason: &'static str,
     /// A leader that receives the node's messages while the node receives none from it, and since
     /// when.
     pub(crate) one_way_partition: Option<(ProcessIndex, TrueTime)>,
@@ -46,13 +45,11 @@ pub(crate) struct MachineHealth {
 /// How long a lost message between nodes can delay them. Both sides retry after half a second, and
 /// may have to do so a second time.
 const MESSAGE_FAULT_DELAY: TrueTime = 2 * SECOND;
-const MESSAGE_LOST: &str = "a message between nodes was lost";
 
 impl SimWorld {
     pub(crate) fn update_health(&mut self) {
         for machine in 0..self.machines.len() {
-            let diagnosis = self.diagnose(machine);
-            self.record_health(machine, diagnosis);
+            self.record_health(machine, self.is_healthy(machine));
             self.record_contact(machine);
             self.check_one_way_partition(machine);
         }
@@ -60,7 +57,7 @@ impl SimWorld {
 
     fn record_contact(&mut self, machine: MachineIndex) {
         let now = self.now;
-        let is_ready = self.ready_since(machine).is_ok();
+        let is_ready = self.ready_since(machine).is_some();
         let is_awake =
             self.machines[machine].process.is_some_and(|process| !self.is_paused(process));
         let is_cut_off = self.raft.leader.map(|leader| {
@@ -124,77 +121,68 @@ impl SimWorld {
     }
 
     /// Records a momentary fault, after which the machine needs some time to recover.
-    pub(crate) fn mark_unhealthy(&mut self, machine: MachineIndex, reason: &'static str) {
-        self.record_health(machine, Err(reason));
+    pub(crate) fn mark_unhealthy(&mut self, machine: MachineIndex) {
+        self.record_health(machine, false);
     }
 
-    fn record_health(&mut self, machine: MachineIndex, diagnosis: Result<(), &'static str>) {
+    fn record_health(&mut self, machine: MachineIndex, is_healthy: bool) {
         let now = self.now;
         let recovery = self.recovery_time(0);
         let health = &mut self.machines[machine].health;
-        match (diagnosis, health.healthy_since) {
-            (Ok(()), Some(_)) => {}
-            (Ok(()), None) => {
+        match (is_healthy, health.healthy_since) {
+            (true, Some(_)) | (false, None) => {}
+            (true, None) => {
                 health.healthy_since = Some(now);
                 health.unhealthy_for = now - health.unhealthy_since;
             }
-            (Err(reason), Some(since)) => {
+            (false, Some(since)) => {
                 // If the machine had no time to recover, this continues its last unhealthy period.
                 if now - since > recovery {
                     health.unhealthy_since = now;
                 }
                 health.healthy_since = None;
-                health.reason = reason;
                 self.note_fault();
             }
-            (Err(reason), None) => health.reason = reason,
         }
     }
 
-    /// What keeps the machine from granting now, if anything does.
-    fn diagnose(&self, machine: MachineIndex) -> Result<(), &'static str> {
-        let host = &self.machines[machine];
-        let process = host.process.ok_or("the node was down")?;
-        if host.is_retired || host.is_removed {
-            return Err("the node was removed or replaced");
-        }
-        if self.processes[process].paused_until > self.now {
-            return Err("the node was paused");
-        }
-        let same_id = self.machines.iter().filter(|other| other.node == host.node);
-        if same_id.filter(|other| other.process.is_some()).count() > 1 {
-            return Err("two processes ran under one node id");
-        }
-        if self.raft.ledger.node(host.node).is_none_or(|node| node.fence.is_some() || node.removed)
-        {
-            return Err("the node was fenced, or not admitted yet");
-        }
-        let id = self.processes[process].id;
-        let ended_processes = &self.processes[process].ended_predecessors;
-        let lease = self.raft.ledger.node(host.node).and_then(|node| node.lease.as_ref());
-        let may_still_run = |holder| holder != id && !ended_processes.contains(&holder);
-        if lease.is_some_and(|lease| lease.live && may_still_run(lease.process)) {
-            return Err("its predecessor, not known to have ended, still had the lease");
-        }
-        let leader = self.raft.leader.filter(|leader| self.has_quorum(*leader));
-        let leader = leader.ok_or("no leader had a quorum")?;
+    fn is_healthy(&self, machine: MachineIndex) -> bool {
+        self.machines[machine].process.is_some_and(|process| {
+            !self.is_paused(process) && self.may_hold_lease(process) && self.can_commit(process)
+        })
+    }
+
+    /// Whether the process is the only one of an admitted node, and no predecessor may have its lease.
+    fn may_hold_lease(&self, process: ProcessIndex) -> bool {
+        let SimProcess { machine, node, id, ended_predecessors, .. } = &self.processes[process];
+        let host = &self.machines[*machine];
+        let with_same_id =
+            self.machines.iter().filter(|other| other.node == *node && other.process.is_some());
+        let is_of_predecessor = |lease: &LeaseRecord| {
+            lease.live && lease.process != *id && !ended_predecessors.contains(&lease.process)
+        };
+        !host.is_retired
+            && !host.is_removed
+            && with_same_id.count() == 1
+            && self.raft.ledger.node(*node).is_some_and(|record| {
+                record.fence.is_none()
+                    && !record.removed
+                    && !record.lease.as_ref().is_some_and(is_of_predecessor)
+            })
+    }
+
+    /// Whether the process knows and reaches a leader with a quorum, and both apply the log.
+    fn can_commit(&self, process: ProcessIndex) -> bool {
+        let Some(leader) = self.raft.leader.filter(|leader| self.has_quorum(*leader)) else {
+            return false;
+        };
         let leader_state = self.processes[leader].leader_state.as_ref();
-        if leader_state.is_none_or(|state| state.term != self.raft.term) {
-            return Err("no leader had a quorum");
-        }
-        if !self.is_connected(machine, self.processes[leader].machine) {
-            return Err("the node was cut off from the leader");
-        }
-        if self.processes[process].leader != Some(leader) {
-            return Err("the node did not know the leader");
-        }
-        if self.raft.stalled_until > self.now {
-            return Err("commits were stalled");
-        }
-        if self.applies_at(leader).max(self.applies_at(process)) > self.now {
-            return Err("a node applied the log late");
-        }
-        Ok(())
+        let stalled_until =
+            self.applies_at(leader).max(self.applies_at(process)).max(self.raft.stalled_until);
+        leader_state.is_some_and(|state| state.term == self.raft.term)
+            && self.is_connected(self.processes[process].machine, self.processes[leader].machine)
+            && self.processes[process].leader == Some(leader)
+            && stalled_until <= self.now
     }
 
     /// From when the process applies log entries again.
@@ -215,31 +203,16 @@ impl SimWorld {
         round_trips + timings.extend_for_drift(timings.end_lease_after_ms()) * MS
     }
 
-    /// Since when the machine has been ready, and why it was not before. If it is not ready now,
-    /// the error is the reason.
-    pub(crate) fn ready_since(
-        &self,
-        machine: MachineIndex,
-    ) -> Result<(TrueTime, &'static str), &'static str> {
+    /// Since when the machine has been ready, if it is now.
+    pub(crate) fn ready_since(&self, machine: MachineIndex) -> Option<TrueTime> {
         let health = &self.machines[machine].health;
-        let since = health.healthy_since.ok_or(health.reason)?;
-        let recovered_at = since + self.recovery_time(health.unhealthy_for);
+        let recovered_at = health.healthy_since? + self.recovery_time(health.unhealthy_for);
         let retried_at = health.last_message_fault_at.map_or(0, |at| at + MESSAGE_FAULT_DELAY);
-        let ready_at = recovered_at.max(retried_at);
-        let reason = if retried_at > recovered_at { MESSAGE_LOST } else { health.reason };
-        if ready_at > self.now { Err(reason) } else { Ok((ready_at, reason)) }
+        Some(recovered_at.max(retried_at)).filter(|at| *at <= self.now)
     }
 
-    /// A reason that may have kept the machine from granting at some time since `from`, if there is
-    /// one.
-    pub(crate) fn unready_reason_since(
-        &self,
-        machine: MachineIndex,
-        from: TrueTime,
-    ) -> Option<&'static str> {
-        match self.ready_since(machine) {
-            Err(reason) => Some(reason),
-            Ok((since, reason)) => (since > from).then_some(reason),
-        }
+    /// Whether no fault can have kept the machine from granting since `from`.
+    pub(crate) fn was_ready_since(&self, machine: MachineIndex, from: TrueTime) -> bool {
+        self.ready_since(machine).is_some_and(|since| since <= from)
     }
 }

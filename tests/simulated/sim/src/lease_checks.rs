@@ -452,7 +452,7 @@ impl SimWorld {
     fn check_pool_open(&mut self, process: ProcessIndex, receipt: &[u8]) {
         let Ok(receipt) = self.receipt_keys.open(receipt) else { return };
         let machine = self.processes[process].machine;
-        let Ok((ready_since, _)) = self.ready_since(machine) else { return };
+        let Some(ready_since) = self.ready_since(machine) else { return };
         for line in receipt.lines.iter() {
             let Some(closed_since) = self.pool_closed_since.get(&line.pool.whole()).copied() else {
                 continue;

@@ -2,8 +2,8 @@
 //! loses, duplicates and reorders messages, and can be partitioned in one direction or both. To
 //! send a message is to schedule its arrival in the event queue.
 //!
-//! Each message fault is recorded, because the checks later need to know whether a fault explains a
-//! failed request.
+//! Each message fault is recorded, because the checks later need to know whether a fault has hit a
+//! request.
 
 use std::collections::BTreeMap;
 

@@ -82,7 +82,7 @@ impl SimWorld {
             ledger.pools().keys().map(|id| (*id, reserve(id))).collect();
         for machine in self.members() {
             let Some(process) = self.machines[machine].process else { continue };
-            if self.ready_since(machine).is_err() {
+            if self.ready_since(machine).is_none() {
                 continue;
             }
             let report = self.processes[process].grantor.status().report;
@@ -170,9 +170,7 @@ impl SimWorld {
                 .is_some_and(|began| began + delivery_time < self.now)
         };
         let is_idle = attempt.item.lines.iter().all(has_surplus);
-        let is_ready = self
-            .unready_reason_since(rpc.machine, self.now.saturating_sub(delivery_time))
-            .is_none();
+        let is_ready = self.was_ready_since(rpc.machine, self.now.saturating_sub(delivery_time));
         if is_idle && is_ready {
             let lines = &attempt.item.lines;
             let node = self.machines[rpc.machine].node;
@@ -195,7 +193,7 @@ impl SimWorld {
         let [line] = &served.lines[..] else { return };
         // A node that was recently unhealthy may not know which requests wait at other nodes.
         let window_start = self.now.saturating_sub(self.max_delivery_time());
-        if self.unready_reason_since(self.processes[process].machine, window_start).is_some() {
+        if !self.was_ready_since(self.processes[process].machine, window_start) {
             return;
         }
         self.fairness.overtaken_at.retain(|(waiting_at, _), _| *waiting_at != process);
@@ -263,7 +261,7 @@ impl SimWorld {
         let mut overtaken = std::mem::take(&mut self.fairness.overtaken_at);
         overtaken.retain(|(process, ticket), at| {
             let state = &self.processes[*process];
-            let is_ready = self.unready_reason_since(state.machine, *at).is_none();
+            let is_ready = self.was_ready_since(state.machine, *at);
             state.is_running && is_ready && state.requests.contains_key(ticket)
         });
         let starved = overtaken.iter().find(|(_, at)| **at + self.max_delivery_time() < self.now);

@@ -83,7 +83,7 @@ impl SimWorld {
     }
 
     fn chance_with_quorum(&self, machine: MachineIndex, call: &LicensedCall) -> Option<Chance> {
-        let (since, _) = self.ready_since(machine).ok()?;
+        let since = self.ready_since(machine)?;
         let mut own_units_since = Some(0);
         let mut obstacle = Excuse::FormerNodeMayGrant;
         for holder in self.possible_holders(call) {
@@ -140,7 +140,7 @@ impl SimWorld {
         if let Some(silent_since) = health.silent_since {
             return ends_after(silent_since.max(self.last_message_from(holder)));
         }
-        let (ready_since, _) = self.ready_since(holder).ok()?;
+        let ready_since = self.ready_since(holder)?;
         let link = (NetworkPeer::Machine(holder), NetworkPeer::Machine(to));
         let since = ready_since.max(self.partitions.partitioned_until(link.0, link.1));
         // A process that can't vouch for its predecessor does not get that one's units.
@@ -175,7 +175,7 @@ impl SimWorld {
 
     /// Whether the call's node has failed, and a delayed renewal may have taken units of that node.
     fn may_have_lost_units(&self, call: &LicensedCall) -> bool {
-        let has_failed = self.unready_reason_since(call.machine, call.renewed_at).is_some();
+        let has_failed = !self.was_ready_since(call.machine, call.renewed_at);
         let delayed_at = self.judge.delayed_renewal_at.get(&call.content.node);
         has_failed && delayed_at.is_some_and(|at| *at >= call.renewed_at)
     }
@@ -190,7 +190,9 @@ impl SimWorld {
         let autonomy_ms = self.sets_of(&call.content).map(at_home).min()?;
         let knows_terms = self.judge.terms_changed_at + NOTICE_TIME <= health.last_ready_at?;
         let is_undisturbed = !host.is_removed
-            && health.replaced_at.is_none_or(|at| Some(at) < health.last_ready_at)
+            && health
+                .replaced_at
+                .is_none_or(|at| at < call.renewed_at && Some(at) < health.last_ready_at)
             && health.drained_at.is_none_or(|at| at < call.renewed_at.saturating_sub(SECOND));
         let has_time_left = || {
             let granted_ms = self.plan.timings.isolated_grant_window_ms(autonomy_ms);

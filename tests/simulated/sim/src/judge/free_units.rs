@@ -54,7 +54,7 @@ impl SimWorld {
         receipt: &Receipt,
         is_first: bool,
     ) {
-        let is_ready = self.ready_since(machine).is_ok();
+        let is_ready = self.ready_since(machine).is_some();
         let free = &mut self.judge.free;
         free.granted_at.insert(receipt.checkout, (is_first && is_ready).then_some(machine));
         for FeatureUnits { feature, units } in &self.judge.requested[&receipt.checkout] {

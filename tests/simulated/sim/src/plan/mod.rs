@@ -19,8 +19,8 @@ pub use dense::FIRST_DENSE_SEED;
 /// How severe the faults of a run are, and which guarantees therefore apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FaultProfile {
-    /// One machine at a time fails or is cut off, and there is soon a leader again. No running call
-    /// may be lost.
+    /// One machine at a time fails or is cut off, and there is soon a leader again. Only an autonomy
+    /// may cost a running call.
     SingleFault,
     /// Several faults may happen at once. No unit may ever be granted twice, and everything must
     /// recover in the end.

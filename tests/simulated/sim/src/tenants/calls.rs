@@ -196,7 +196,7 @@ impl SimWorld {
     }
 
     fn is_ready(&self, process: ProcessIndex) -> bool {
-        self.ready_since(self.processes[process].machine).is_ok()
+        self.ready_since(self.processes[process].machine).is_some()
     }
 
     /// Checks that exactly the evicted calls lose their license. `rule` is `None` if the call was

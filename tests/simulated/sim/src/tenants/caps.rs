@@ -183,7 +183,7 @@ impl SimWorld {
             receipt.lines.iter().map(|line| catalog.sets.get(&catalog.pools.get(&line.pool)?.set));
         catalog.policy.rules(receipt.tag.tenant).is_some_and(|rules| rules.has_soft_caps)
             || (sets.all(|set| set.is_some_and(SetRecord::is_resident_backup))
-                && self.ready_since(*machine).is_err())
+                && self.ready_since(*machine).is_none())
     }
 
     /// Without permits, the calls that a process has granted, and that have stayed there, still fit into the cap.

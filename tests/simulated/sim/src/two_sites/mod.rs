@@ -158,7 +158,7 @@ impl SimWorld {
             .as_ref()
             .is_some_and(|old| old.timings_change < record.timings_change)
         {
-            self.mark_unhealthy(machine, "the node was recording new timings");
+            self.mark_unhealthy(machine);
         }
         if self.rng.chance_per_mille(500) {
             self.store_record(process, &record);
