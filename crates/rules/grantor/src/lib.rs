@@ -87,7 +87,7 @@ use leasehold_messages::{
     Denial, DenialKind, PeerRequest, PeerRequestKey, PeerResponse, ResponseTicket,
 };
 use message::{GrantorEffect, GrantorResponse};
-use metering::Billing;
+use metering::MeteringState;
 use observations::Observations;
 use queue::lapsed_calls::LapsedCalls;
 use queue::wait_queue::WaitQueue;
@@ -162,7 +162,7 @@ pub struct Grantor {
 
     tenants: TenantState,
     unlimited: UnlimitedState,
-    billing: Billing,
+    billing: MeteringState,
     observed: Observations,
     /// What the caller has to do next.
     effects: VecDeque<GrantorEffect>,
@@ -190,7 +190,7 @@ impl Grantor {
             lapsed_calls: LapsedCalls::default(),
             tenants: TenantState::default(),
             unlimited: UnlimitedState::default(),
-            billing: Billing::default(),
+            billing: MeteringState::default(),
             observed: Observations::default(),
             effects: VecDeque::new(),
         }

@@ -46,7 +46,7 @@ const FAILURE_DENIALS_LEVEL: Level = Level(4);
 
 /// What the grantor keeps so that work is billed, and only once.
 #[derive(Debug, Default)]
-pub(crate) struct Billing {
+pub(crate) struct MeteringState {
     pub(crate) meter: UsageMeter,
     pub(crate) checkin_deduplicator: CheckinDeduplicator,
     /// The check-ins that the next process must know of.

@@ -39,7 +39,7 @@ const WAIT_TTL_DIVISOR: u64 = 5;
 pub(crate) struct SlowMoves {
     /// The checkouts that have arrived while no renewal waited.
     unmet: ExpiringCheckoutSet,
-    findings: BTreeMap<CheckoutId, Finding>,
+    sightings: BTreeMap<CheckoutId, UnitsSighting>,
     expiries: ExpiringCheckoutSet,
     /// Moves that timed out while they waited for the next operation. If that left between two
     /// attempts of an engine, it would lack the call, which can't afford to wait for another one.
@@ -48,7 +48,7 @@ pub(crate) struct SlowMoves {
 
 /// Where the units of these lines were. Another receipt of the call may lead elsewhere.
 #[derive(Debug)]
-struct Finding {
+struct UnitsSighting {
     lines: Vec<AllocationLine>,
     place: UnitsPlace,
 }
@@ -68,18 +68,18 @@ impl SlowMoves {
         self.unsent.remove(&id);
     }
 
-    fn remember(&mut self, now: Moment, id: CheckoutId, finding: Finding) {
+    fn remember(&mut self, now: Moment, id: CheckoutId, sighting: UnitsSighting) {
         // Two expired entries go for each new one, so that the table shrinks over time.
         for expired in self.expiries.take_expired(now, 2) {
-            self.findings.remove(&expired);
+            self.sightings.remove(&expired);
         }
         self.expiries.insert(id, now + RETRY_MEMORY_MS);
-        self.findings.insert(id, finding);
+        self.sightings.insert(id, sighting);
     }
 
-    fn take(&mut self, now: Moment, id: CheckoutId) -> Option<Finding> {
+    fn take(&mut self, now: Moment, id: CheckoutId) -> Option<UnitsSighting> {
         let is_fresh = self.expiries.expires_at(id).is_some_and(|at| now < at);
-        self.findings.remove(&id).filter(|_| is_fresh)
+        self.sightings.remove(&id).filter(|_| is_fresh)
     }
 }
 
@@ -107,7 +107,7 @@ impl Grantor {
             | ActionOutcome::Merged { .. }
             | ActionOutcome::Refused(_) => return drop(self.moves.slow.take(now, id)),
         };
-        self.moves.slow.remember(now, id, Finding { lines: lines.to_vec(), place });
+        self.moves.slow.remember(now, id, UnitsSighting { lines: lines.to_vec(), place });
     }
 
     pub(crate) fn remember_timed_out_move(&mut self, now: Moment, timed_out: CheckoutMove) {
@@ -133,10 +133,14 @@ impl Grantor {
             | MovePhase::ForwardingCheckin(_) => return,
         };
         // This is only a guess, so at least every second attempt asks the ledger.
-        let is_known = self.moves.slow.findings.contains_key(&id);
+        let is_known = self.moves.slow.sightings.contains_key(&id);
         if !timed_out.is_resumed && !is_known && source.node != self.config.node {
             let lines = to_allocation_lines(&timed_out.receipt.lines);
-            self.moves.slow.remember(now, id, Finding { lines, place: UnitsPlace::LiveAt(source) });
+            self.moves.slow.remember(
+                now,
+                id,
+                UnitsSighting { lines, place: UnitsPlace::LiveAt(source) },
+            );
         }
     }
 
@@ -157,7 +161,7 @@ impl Grantor {
 
     /// Lets a new move skip the steps that an earlier attempt has taken.
     pub(crate) fn resume_move(&mut self, now: Now, id: CheckoutId) {
-        let finding = self.moves.slow.take(now.steady, id);
+        let sighting = self.moves.slow.take(now.steady, id);
         let Some(new_move) = self.moves.get(id).filter(|new_move| !new_move.has_call_ended) else {
             return;
         };
@@ -168,7 +172,7 @@ impl Grantor {
         // No new leader would free unlimited units.
         let is_stuck = self.catalog.are_unlimited(&new_move.receipt.lines)
             && !self.lease.has_leader(now.steady, self.catalog.timings());
-        match finding.filter(|finding| finding.lines == lines).map(|finding| finding.place) {
+        match sighting.filter(|sighting| sighting.lines == lines).map(|sighting| sighting.place) {
             _ if is_stuck && may_substitute => {
                 self.start_substitution(id, None);
                 self.reclaim_unless_served(now, id);
@@ -187,7 +191,7 @@ impl Grantor {
                     self.serve_queue(now);
                 }
                 let place = UnitsPlace::Withheld { allocations, is_reported: true };
-                self.moves.slow.remember(now.steady, id, Finding { lines, place });
+                self.moves.slow.remember(now.steady, id, UnitsSighting { lines, place });
             }
             Some(UnitsPlace::LiveAt(_) | UnitsPlace::Withheld { .. }) | None => {}
         }
