@@ -8,7 +8,7 @@
 //! |---|---|
 //! | the units are at a node with a lease, or may be | asks that node for a hand-over |
 //! | the ledger has withheld them | takes a substitute |
-//! | their node's lease has ended, but the reclaim was not sent | finds them here, because the next operation reclaims them |
+//! | the reclaim was not sent | finds the units here or knows their node, because the next operation sends it |
 //!
 //! Units that arrive late wait some seconds for their engine. Otherwise an engine that asks another node
 //! each time would pull them from node to node, and never meet them.
@@ -43,7 +43,14 @@ pub(crate) struct SlowMoves {
     expiries: ExpiringCheckoutSet,
     /// Moves that timed out while they waited for the next operation. If that left between two
     /// attempts of an engine, it would lack the call, which can't afford to wait for another one.
-    unsent: BTreeMap<CheckoutId, CheckoutMove>,
+    unsent: BTreeMap<CheckoutId, UnsentReclaim>,
+}
+
+#[derive(Debug)]
+struct UnsentReclaim {
+    timed_out: CheckoutMove,
+    /// The issuer's lease had not ended, so the reclaim is only to find the units.
+    is_query: bool,
 }
 
 /// Where the units of these lines were. Another receipt of the call may lead elsewhere.
@@ -116,31 +123,31 @@ impl Grantor {
         if timed_out.checkin.is_some() || timed_out.has_call_ended || timed_out.is_partly_here {
             return;
         }
+        let is_query = self.moves.may_have_live_lease(issuer);
         let source = match timed_out.phase {
-            // Only if that lease has ended. Otherwise the call could end there, and its units go to another.
-            MovePhase::ReclaimPending if !self.moves.may_have_live_lease(issuer) => {
-                if !self.moves.receipts_without_age.contains(id)
-                    && self.moves.slow.unsent.len() < ACTIONS_PER_OPERATION_MAX
-                {
-                    self.moves.slow.unsent.insert(id, timed_out);
-                }
-                return;
-            }
-            MovePhase::ReclaimPending | MovePhase::ReclaimInFlight => issuer,
-            MovePhase::HandingOver(source) => source,
+            MovePhase::ReclaimPending => is_query.then_some(issuer),
+            MovePhase::ReclaimInFlight => Some(issuer),
+            MovePhase::HandingOver(source) => Some(source),
             MovePhase::Arriving
             | MovePhase::AwaitingSubstitute { .. }
-            | MovePhase::ForwardingCheckin(_) => return,
+            | MovePhase::ForwardingCheckin(_) => None,
         };
         // This is only a guess, so at least every second attempt asks the ledger.
         let is_known = self.moves.slow.sightings.contains_key(&id);
-        if !timed_out.is_resumed && !is_known && source.node != self.config.node {
+        if let Some(source) = source
+            && !timed_out.is_resumed
+            && !is_known
+            && source.node != self.config.node
+        {
             let lines = to_allocation_lines(&timed_out.receipt.lines);
-            self.moves.slow.remember(
-                now,
-                id,
-                UnitsSighting { lines, place: UnitsPlace::LiveAt(source) },
-            );
+            let place = UnitsPlace::LiveAt(source);
+            self.moves.slow.remember(now, id, UnitsSighting { lines, place });
+        }
+        if timed_out.phase == MovePhase::ReclaimPending
+            && !self.moves.receipts_without_age.contains(id)
+            && self.moves.slow.unsent.len() < ACTIONS_PER_OPERATION_MAX
+        {
+            self.moves.slow.unsent.insert(id, UnsentReclaim { timed_out, is_query });
         }
     }
 
@@ -211,10 +218,17 @@ impl Grantor {
         limit: usize,
     ) -> Vec<AllocationAction> {
         let unsent = std::mem::take(&mut self.moves.slow.unsent);
-        let may_help = |timed_out: &&CheckoutMove| {
-            now < timed_out.expires_at.min(timed_out.response_deadline + RETRY_MEMORY_MS)
+        let query_ms = self.catalog.timings().listen_ms();
+        let may_help = |UnsentReclaim { timed_out, is_query }: &&UnsentReclaim| {
+            // The call may have ended at a live issuer, so a late query could take another call's units.
+            let issuer = SourceNode::from_receipt(&timed_out.receipt);
+            let is_timely = now < timed_out.response_deadline + query_ms
+                && self.moves.may_have_live_lease(issuer);
+            (is_timely || !is_query)
+                && now < timed_out.expires_at.min(timed_out.response_deadline + RETRY_MEMORY_MS)
                 && self.checkouts.get(timed_out.receipt.checkout).is_none()
         };
-        unsent.values().filter(may_help).take(limit).map(CheckoutMove::reclaim_action).collect()
+        let helpful = unsent.values().filter(may_help).take(limit);
+        helpful.map(|unsent| unsent.timed_out.reclaim_action()).collect()
     }
 }

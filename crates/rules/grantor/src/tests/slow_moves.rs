@@ -146,3 +146,19 @@ fn a_call_keeps_its_unlimited_unit_if_its_node_crashes_before_the_commit_of_its_
     let renewal = fixture.renew(&receipt, 10_000);
     assert!(matches!(fixture.answer(renewal), Some(GrantorResponse::Renewed { .. })));
 }
+
+/// Regression: no operation left while a renewal waited, so the node never learned where the call had gone.
+#[test]
+fn a_reclaim_that_has_missed_its_operation_leaves_with_the_next_one() {
+    for (wait_ms, is_sent) in [(0, true), (3_000, false)] {
+        let (mut fixture, receipt) = with_call_at_node_2();
+        fixture.is_connected = false;
+        fixture.checkout(1, &[("cpa", 1)]);
+        let earlier = fixture.unanswered_operation();
+        renew_in_vain(&mut fixture, &receipt);
+        fixture.advance(wait_ms);
+        fixture.deliver_operation(&earlier);
+        let id = decode_receipt(&receipt).checkout;
+        assert_eq!(fixture.grantor.operations.is_reclaim_in_flight(id), is_sent);
+    }
+}

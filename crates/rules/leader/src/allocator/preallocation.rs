@@ -72,7 +72,10 @@ impl Allocator {
                 let Some(free_by_node) = self.free_units_at_home(ledger, home, pool) else {
                     continue;
                 };
-                let units_to_move = units_to_preallocate(ledger, home, set, pool);
+                // A node may have returned these units for a caller who waits at another one.
+                let awaited = self.recent_requests.needed_anywhere(now.steady, pool);
+                let units_to_move =
+                    units_to_preallocate(ledger, home, set, pool).saturating_sub(awaited);
                 if units_to_move > 0 {
                     let shares = distribute_evenly(&free_by_node, units_to_move);
                     commands.extend(shares.filter_map(|(node, units)| {

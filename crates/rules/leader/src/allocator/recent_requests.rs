@@ -67,18 +67,18 @@ impl RecentAllocationRequests {
         }
     }
 
-    /// The demand for `pool` at all nodes except `node`: one item for each recent request that
+    /// The demand for `pool` at all nodes but the `excepted` one: one item for each recent request that
     /// lists the pool. Takes time in proportion to all recent requests.
-    fn demand_at_other_nodes(
+    fn demand(
         &self,
         now: Moment,
-        node: NodeId,
+        excepted: Option<NodeId>,
         pool: PoolId,
     ) -> impl Iterator<Item = WaitingDemand> {
         let cap = cap_of(&[pool]);
         self.by_node
             .range((cap, NodeId(0))..=(cap, NodeId(u64::MAX)))
-            .filter(move |((_, other_node), _)| *other_node != node)
+            .filter(move |((_, node), _)| Some(*node) != excepted)
             .map(move |(_, stored)| (now.since(stored.received_at), &stored.requests))
             .filter(|(age_ms, _)| *age_ms <= REQUEST_RETENTION_MS)
             .flat_map(move |(age_ms, requests)| {
@@ -102,7 +102,7 @@ impl RecentAllocationRequests {
         waited_ms: u64,
         pool: PoolId,
     ) -> u64 {
-        self.demand_at_other_nodes(now, node, pool)
+        self.demand(now, Some(node), pool)
             .filter(|demand| demand.waited_ms > waited_ms)
             .map(|demand| demand.units)
             .fold(0, u64::saturating_add)
@@ -110,14 +110,16 @@ impl RecentAllocationRequests {
 
     /// Units of the pool that checkouts wait for at all nodes except `node`.
     pub(super) fn needed_at_other_nodes(&self, now: Moment, node: NodeId, pool: PoolId) -> u64 {
-        self.demand_at_other_nodes(now, node, pool)
-            .map(|demand| demand.units)
-            .fold(0, u64::saturating_add)
+        self.demand(now, Some(node), pool).map(|demand| demand.units).fold(0, u64::saturating_add)
+    }
+
+    pub(super) fn needed_anywhere(&self, now: Moment, pool: PoolId) -> u64 {
+        self.demand(now, None, pool).map(|demand| demand.units).fold(0, u64::saturating_add)
     }
 
     /// The longest time that a checkout has waited for units of the pool at any node except `node`.
     pub(super) fn max_wait_ms(&self, now: Moment, node: NodeId, pool: PoolId) -> u64 {
-        let demands = self.demand_at_other_nodes(now, node, pool);
+        let demands = self.demand(now, Some(node), pool);
         demands.map(|demand| demand.waited_ms).max().unwrap_or(0)
     }
 

@@ -685,6 +685,23 @@ fn the_answer_is_exhausted_only_when_no_node_has_idle_units() {
     }
 }
 
+/// Regression: the unit went to the node with the fewest free ones, where a new caller took it.
+#[test]
+fn preallocation_leaves_a_returned_unit_to_the_node_that_waits_for_it() {
+    let mut set = with_home("east", production_set("all", &[("cpa", 1)]));
+    set.autonomy_s = Some(60);
+    let mut fixture = AllocatorFixture::with_sets(vec![set]);
+    let allocation = draw_allocation(&mut fixture.replica.ledger, 1, FIRST_POOL, 1);
+    (1..=3).for_each(|node| fixture.report_free_units(node, 0));
+    fixture.commit_all_for(1_700);
+    assert_ne!(fixture.request_one_unit(2, 1), AllocationResult::Fulfilled);
+    apply_next_operation(&mut fixture.replica.ledger, 1, &[return_units(allocation, 1)]);
+    fixture.commit_all_for(300);
+    assert_eq!(fixture.replica.ledger.reserve(FIRST_POOL).get(), 1);
+    fixture.commit_all_for(2_100);
+    assert_eq!(fixture.replica.ledger.reserve(FIRST_POOL).get(), 0, "nobody waits any more");
+}
+
 #[test]
 fn the_reserve_serves_the_node_with_the_longest_wait_first() {
     // Each row: how long a request has waited at node 1 and at node 2, and whether node 1 gets the
