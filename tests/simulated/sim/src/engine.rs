@@ -307,6 +307,7 @@ impl SimWorld {
         let attempt =
             CheckoutAttempt { item, node, try_at: moment, deadline: give_up_at, rpc_id: None };
         self.engines[engine].stage = EngineStage::Requesting(attempt);
+        self.note_demand();
         self.send_checkout(engine);
     }
 

@@ -97,7 +97,7 @@ impl SimWorld {
                 self.on_request_failed(engine, rpc_id, &rpc, "not now");
             }
             (RpcKind::Checkin { receipt, .. }, SimEngineResponse::Accepted) => {
-                self.note_checkin(rpc.machine, receipt);
+                self.note_checkin(&rpc, receipt);
             }
             (
                 RpcKind::Checkout { .. } | RpcKind::Renew { .. } | RpcKind::Checkin { .. },

@@ -28,6 +28,7 @@ use crate::world::SimWorld;
 pub(crate) const WAIT_MS: u64 = 5_000;
 /// The number of requests for all free units: one from each site.
 const PASSES: usize = 2;
+const CHAINED_SWITCHES_MAX: u64 = 8;
 
 impl SimWorld {
     pub(crate) fn schedule_final_check(&mut self, at: TrueTime, step: FinalCheckStep) {
@@ -152,7 +153,10 @@ impl SimWorld {
         let give_up_at = recovered_at + 2 * steady_ms * MS + 5 * SECOND;
         // A backup set rightly stays active while units are away from their home site.
         let is_backup_overdue = self.is_backup_active() && !self.is_any_unit_away();
-        if (is_backup_overdue || self.has_recent_pool_switch()) && self.now < give_up_at {
+        // A switch of pools may wait for the units that the one before it holds back.
+        let is_switching = self.has_recent_pool_switch()
+            && self.now < give_up_at + CHAINED_SWITCHES_MAX * steady_ms * MS;
+        if is_switching || (is_backup_overdue && self.now < give_up_at) {
             self.schedule_final_check(self.now + SECOND, FinalCheckStep::CheckAccounting);
             return;
         }

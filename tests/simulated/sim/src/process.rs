@@ -315,6 +315,7 @@ impl SimWorld {
                 let is_ignored = self.mutation == Some(Mutation::RecallsIgnored);
                 let recalls = if is_ignored { Vec::new() } else { recalls };
                 let returning = self.processes[process].grantor.handle_recall(now, &recalls);
+                self.trace(|| format!("process {process} returns {returning:?} for {recalls:?}"));
                 let response = SimPeerResponse::Recalled(returning);
                 self.send_to_process(process, from, SimPeerMessage::Response { rpc_id, response });
             }

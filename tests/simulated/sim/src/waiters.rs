@@ -31,6 +31,8 @@ const DECISION_TIMEOUT: TrueTime = 450 * MS;
 pub(crate) struct FairnessTracker {
     /// By site and feature: since when there have been enough units for all requests.
     surplus_since: BTreeMap<(SiteName, FeatureId), TrueTime>,
+    /// By site and feature: the idle units at the last check.
+    idle: BTreeMap<(SiteName, FeatureId), u64>,
     /// When the first request in a node's queue was overtaken by a request at another node.
     overtaken_at: BTreeMap<(ProcessIndex, ResponseTicket), TrueTime>,
     /// For each process and feature: when a request was last served, and when the oldest request
@@ -67,11 +69,19 @@ impl SimWorld {
                 if free > needed.get(feature).copied().unwrap_or(0) {
                     let key = (site.clone(), feature.clone());
                     let since = self.fairness.surplus_since.get(&key).copied().unwrap_or(self.now);
-                    surplus_since.insert(key, since);
+                    surplus_since.insert(key.clone(), since);
+                    self.fairness.idle.insert(key, free);
                 }
             }
         }
         self.fairness.surplus_since = surplus_since;
+    }
+
+    /// Call this when an engine begins a request. It may end a surplus between two checks.
+    pub(crate) fn note_demand(&mut self) {
+        let needed = self.needed_units();
+        let FairnessTracker { surplus_since, idle, .. } = &mut self.fairness;
+        surplus_since.retain(|key, _| idle.get(key) > needed.get(&key.1));
     }
 
     /// By pool: the shared units in the reserve, and free ones at healthy nodes.
@@ -189,15 +199,35 @@ impl SimWorld {
         served: &ReceivedRequest,
         pools: &[PoolId],
     ) {
-        // Only requests for a single feature are compared.
-        let [line] = &served.lines[..] else { return };
         // A node that was recently unhealthy may not know which requests wait at other nodes.
         let window_start = self.now.saturating_sub(self.max_delivery_time());
         if !self.was_ready_since(self.processes[process].machine, window_start) {
             return;
         }
         self.fairness.overtaken_at.retain(|(waiting_at, _), _| *waiting_at != process);
-        // Other nodes are compared with this node's oldest request for the feature.
+        let oldest = served.lines.iter().map(|line| self.note_oldest_waiter(process, served, line));
+        // Only requests for a single feature are compared.
+        let (Some(oldest), [line]) = (oldest.min(), &served.lines[..]) else { return };
+        for other in 0..self.processes.len() {
+            if other == process || !self.processes[other].is_running {
+                continue;
+            }
+            let Some((ticket, waited)) = self.longest_waiter(other, line) else { continue };
+            if waited > 2 * (self.now - oldest) + OVERTAKE_MARGIN && self.could_serve(other, pools)
+            {
+                self.event_counts.count("request overtaken by one at another node");
+                self.fairness.overtaken_at.entry((other, ticket)).or_insert(self.now);
+            }
+        }
+    }
+
+    /// When the node's oldest request for the feature of a served line has arrived.
+    fn note_oldest_waiter(
+        &mut self,
+        process: ProcessIndex,
+        served: &ReceivedRequest,
+        line: &FeatureUnits,
+    ) -> TrueTime {
         let mut oldest = served.received_at;
         for waiting in self.processes[process].requests.values() {
             if waiting.lines.iter().any(|other| other.feature == line.feature) {
@@ -213,17 +243,7 @@ impl SimWorld {
             oldest = oldest.min(oldest_then);
         }
         self.fairness.last_served.insert(key, (self.now, oldest));
-        for other in 0..self.processes.len() {
-            if other == process || !self.processes[other].is_running {
-                continue;
-            }
-            let Some((ticket, waited)) = self.longest_waiter(other, line) else { continue };
-            if waited > 2 * (self.now - oldest) + OVERTAKE_MARGIN && self.could_serve(other, pools)
-            {
-                self.event_counts.count("request overtaken by one at another node");
-                self.fairness.overtaken_at.entry((other, ticket)).or_insert(self.now);
-            }
-        }
+        oldest
     }
 
     /// Whether a new request at this node could have got these units: its site may draw them, and

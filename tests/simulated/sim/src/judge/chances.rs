@@ -271,7 +271,7 @@ impl SimWorld {
     }
 
     /// How long a node may take to wait for `ms`: it allows for a fast clock, and has a slow one.
-    pub(super) fn at_most(&self, ms: u64) -> TrueTime {
+    pub(crate) fn at_most(&self, ms: u64) -> TrueTime {
         let timings = &self.plan.timings;
         timings.extend_for_drift(timings.extend_for_drift(ms)) * MS * 51 / 50
     }

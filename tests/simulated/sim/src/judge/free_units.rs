@@ -12,6 +12,7 @@ use leasehold_types::entitlement::SetKind;
 
 use super::core_callers::is_for_site;
 use crate::clock::TrueTime;
+use crate::engine::EngineRpc;
 use crate::event::MachineIndex;
 use crate::world::SimWorld;
 
@@ -23,6 +24,8 @@ pub(super) struct FreeUnits {
     granted_at: BTreeMap<CheckoutId, Option<MachineIndex>>,
     /// The units of each pool in all receipts so far.
     given: BTreeMap<PoolId, u64>,
+    /// When a node last issued a receipt with the feature.
+    taken_at: BTreeMap<FeatureId, TrueTime>,
     /// After the loss of the quorum: the unlimited units that were checked in at each machine.
     kept: BTreeMap<(MachineIndex, FeatureId), u64>,
 }
@@ -61,6 +64,7 @@ impl SimWorld {
             for (_, levels) in free.since.iter_mut().filter(|(key, _)| key.1 == *feature) {
                 levels.truncate(levels.len().saturating_sub((*units).try_into().unwrap_or(0)));
             }
+            free.taken_at.insert(feature.clone(), self.now);
             let kept = free.kept.entry((machine, feature.clone())).or_default();
             *kept = kept.saturating_sub(*units);
         }
@@ -70,7 +74,8 @@ impl SimWorld {
     }
 
     /// Call this when an engine learns that a machine has accepted its check-in.
-    pub(crate) fn note_checkin(&mut self, machine: MachineIndex, receipt: &[u8]) {
+    pub(crate) fn note_checkin(&mut self, rpc: &EngineRpc, receipt: &[u8]) {
+        let machine = rpc.machine;
         let Ok(receipt) = self.receipt_keys.open(receipt) else { return };
         let Some(granted_at) = self.judge.free.granted_at.remove(&receipt.checkout) else { return };
         if receipt.node != self.machines[machine].node
@@ -85,8 +90,9 @@ impl SimWorld {
         for line in receipt.lines.iter() {
             let Some(Pool { spec, .. }) = ledger.pools().get(&line.pool.whole()) else { continue };
             let Some(set) = ledger.sets().get(&spec.set) else { continue };
-            // A reduction takes the units that become free.
+            // Another call may have got the units before this answer arrived. A reduction takes them, too.
             if !is_for_site(set, site)
+                || self.judge.free.taken_at.get(&spec.feature) >= Some(&rpc.sent_at)
                 || spec.entitled.get() < self.judge.most_units[&line.pool.whole()]
             {
                 continue;

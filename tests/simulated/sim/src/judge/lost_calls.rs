@@ -143,7 +143,9 @@ impl LostCall {
             *obstacle == Excuse::UnitsCannotLeave
                 || (*obstacle == Excuse::FormerNodeMayGrant && self.has_autonomy)
         };
-        let mut obstacles = self.chances.iter().map(|chance| chance.obstacle);
+        // A lost message can leave the other nodes without a chance for a moment.
+        let withheld = self.chances.is_empty().then_some(Excuse::FormerNodeMayGrant);
+        let mut obstacles = self.chances.iter().map(|chance| chance.obstacle).chain(withheld);
         obstacles.find(may_stand).ok_or_else(|| "there was only one fault".to_owned())
     }
 

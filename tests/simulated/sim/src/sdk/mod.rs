@@ -228,6 +228,7 @@ impl SimWorld {
         let item = self.program().calls[&line].item.clone();
         let attempt = CheckoutAttempt { item, node: 0, try_at: deadline, deadline, rpc_id: None };
         self.engines[line].stage = EngineStage::Requesting(attempt);
+        self.note_demand();
         self.set_engine_wake(line);
     }
 

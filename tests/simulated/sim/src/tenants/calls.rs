@@ -151,6 +151,12 @@ impl SimWorld {
             GrantorResponse::Denied(denial) => {
                 let Some(rule) = denial.rule else { return };
                 self.event_counts.count(&format!("denied by rule {}", rule.as_str()));
+                // A soft cap does not count an evicted call, even if its engine misses the denial.
+                if let Ok(receipt) = self.receipt_keys.open(&request.receipt)
+                    && let Some(calls) = self.tenants.granted_without_permits.get_mut(&process)
+                {
+                    calls.remove(&receipt.checkout);
+                }
                 self.check_renewal(process, &request, Some(rule));
                 self.check_policy_denial(process, &request, denial, rule);
             }

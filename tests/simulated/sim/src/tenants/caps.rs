@@ -22,6 +22,8 @@ use leasehold_ledger::policy::Cap;
 use leasehold_messages::FeatureUnits;
 
 use super::calls::CallFacts;
+use crate::clock::MS;
+use crate::engine::EngineStage;
 use crate::event::ProcessIndex;
 use crate::process::SimProcess;
 use crate::world::SimWorld;
@@ -198,7 +200,14 @@ impl SimWorld {
         let calls = self.tenants.granted_without_permits.entry(process).or_default();
         calls.insert(receipt.checkout);
         let calls = &self.tenants.granted_without_permits[&process];
-        let local = self.valid_receipts().into_iter().filter(|other| {
+        // By a node's fast clock, a license that is about to expire is over, and a soft cap stops counting it.
+        let ttl_ms = self.plan.timings.checkout_ttl_ms;
+        let counted_until = self.now + self.at_most(ttl_ms) - ttl_ms * MS;
+        let counted = self.engines.iter().filter_map(|engine| {
+            let EngineStage::Licensed(call) = &engine.stage else { return None };
+            (call.valid_until_true > counted_until).then_some(&call.content)
+        });
+        let local = counted.filter(|other| {
             calls.contains(&other.checkout)
                 && other.epoch == receipt.epoch
                 && other.tag.tenant == receipt.tag.tenant
