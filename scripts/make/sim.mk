@@ -38,6 +38,9 @@ witness: tools ## The cluster's numbers against what engines saw; note the resul
 callers: tools ## The callers that each fault costs, in a tenth of the seeds; note the results (MINUTES=30 or SEEDS=N)
 	$(STAGE) "service" $(SIMULATOR) --service 0..$$(($(SEEDS) / 10)) $(TIME_LIMIT) --results $(RESULTS)/service.json
 
+life: tools ## Two data centers through renewals and maintenance, in a tenth of the seeds; note the results (MINUTES=30 or SEEDS=N)
+	$(STAGE) "life" $(SIMULATOR) --life 0..$$(($(SEEDS) / 10)) $(TIME_LIMIT) --results $(RESULTS)/life.json
+
 members: release-tools ## Consensus and membership; note the results (MINUTES=30 or SEEDS=N)
 	$(STAGE) "members" $(RUN_OPTIMIZED) --bin leasehold-members-sim -- --seeds 0..$(SEEDS) $(TIME_LIMIT) \
 		--results $(RESULTS)/members.json

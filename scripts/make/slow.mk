@@ -109,7 +109,7 @@ tenants: build test-programs ## Caps, reservations and evictions through faults,
 
 two-sites: build test-programs ## Two data centers of 1+1, 2+1 and 2+2 nodes fail over, restart and return under load, as root
 	$(STAGE) "two data centers" $(ON_RELEASE_BUILD) $(SLOW_PROFILE) --run-ignored only --test-threads 9 --success-output final \
-		--test real --filterset 'test(/^two_sites::/)'
+		--test real --filterset 'test(/^(two_sites|unlimited_recovery)::/)'
 
 upgrade: test-programs ## From the newest release to this version and back, while engines of both call (UPGRADES=10)
 	$(STAGE) "upgrades" env LEASEHOLD_UPGRADES=$(UPGRADES) $(MEASURED_TESTS) --test real \

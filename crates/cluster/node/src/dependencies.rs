@@ -28,6 +28,8 @@ pub enum Dependency {
     Browsers,
     OpenFiles,
     Threads,
+    /// The record of unlimited units.
+    Autonomy,
 }
 
 /// The cause of each failure, by [`Dependency::name`]. Nodes send this to the leader, so it may
@@ -39,7 +41,7 @@ pub type DependencyFailures = BTreeMap<ShortText, ShortText>;
 pub struct Dependencies(Arc<Mutex<Vec<(Dependency, DependencyHealth)>>>);
 
 impl Dependency {
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::Resolver,
         Self::Log,
         Self::AuditFile,
@@ -54,6 +56,7 @@ impl Dependency {
         Self::Browsers,
         Self::OpenFiles,
         Self::Threads,
+        Self::Autonomy,
     ];
 
     /// The value of the label `dependency`.
@@ -84,6 +87,10 @@ impl Dependency {
             Self::Browsers => ("browsers", "rejects connections to its dashboard"),
             Self::OpenFiles => ("open_files", "can't open files or connections"),
             Self::Threads => ("threads", "can't start threads"),
+            Self::Autonomy => (
+                "autonomy",
+                "can't write to its data directory. It keeps serving, but don't restart it before that is repaired",
+            ),
         }
     }
 }

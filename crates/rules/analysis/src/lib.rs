@@ -7,10 +7,12 @@
 //! | [`idle_units`] | How much of a reservation is free? |
 //! | [`loss`] | What would be left if a site or a node were lost? |
 //! | [`preview`] | What would an operator's command change? |
+//! | [`readiness`] | What has weakened the failover of two data centers? |
 //! | [`served_elsewhere`] | Which sites' engines (client programs) can't reach their own nodes? |
 
 pub mod explain;
 pub mod idle_units;
 pub mod loss;
 pub mod preview;
+pub mod readiness;
 pub mod served_elsewhere;

@@ -203,6 +203,10 @@ pub type ReportsByNode<'a> = BTreeMap<NodeId, &'a GrantorReport>;
 pub struct LossImpact {
     /// In use by checkouts at the lost nodes.
     pub in_use: u64,
+    /// In use at the other nodes, which can't renew these units without a quorum.
+    pub stranded: u64,
+    /// In use at the other nodes, from sets that are closed there. These calls take other units if they can.
+    pub switching: u64,
     /// Free for the other nodes at once.
     pub free: u64,
     /// Free in backup sets that would be activated automatically.
@@ -215,13 +219,15 @@ pub struct LossImpact {
 }
 
 impl LossImpact {
-    /// How many of the units in use at the lost nodes can't be replaced. These are missing until
+    /// How many units of running calls can't be replaced. With a quorum, these are missing until
     /// the units of the lost nodes are unfrozen.
     ///
     /// For example, with 7 units in use, 3 free and 3 in a backup set, 1 unit has no replacement.
     #[must_use]
     pub fn unreplaced_units(&self) -> u64 {
-        self.in_use.saturating_sub(self.free.saturating_add(self.backup))
+        let wanted = self.in_use.saturating_add(self.stranded);
+        let spare = self.free.saturating_add(self.backup);
+        wanted.saturating_sub(spare.saturating_sub(self.switching))
     }
 }
 
@@ -237,10 +243,11 @@ pub struct LossScenario<'a> {
 }
 
 impl<'a> LossScenario<'a> {
-    /// A failure that leaves a quorum.
+    /// `voters`: as they are before the failure.
     #[must_use]
-    pub fn failure(ledger: &'a Ledger, lost: &'a FailureDomain) -> Self {
-        Self { ledger, lost, keeps_quorum: true, is_orderly: false }
+    pub fn failure(ledger: &'a Ledger, lost: &'a FailureDomain, voters: &VoterHealth) -> Self {
+        let remaining = voters.clone().after_failure(|node| lost.contains(ledger, node));
+        Self { ledger, lost, keeps_quorum: remaining.has_quorum(), is_orderly: false }
     }
 
     #[must_use]
@@ -259,15 +266,24 @@ impl<'a> LossScenario<'a> {
                 .filter(|(node, _)| lost.contains(ledger, **node))
                 .map(|(_, report)| report.pool_use(*id).in_use)
                 .fold(impact.in_use, u64::saturating_add);
+            let survivors = reports.iter().filter(|(node, _)| !lost.contains(ledger, **node));
+            let may_grant = |node| keeps_quorum || ledger.configured_autonomy_ms(node, *id) > 0;
+            for (node, report) in survivors.clone() {
+                let in_use = report.pool_use(*id).in_use;
+                let is_closed = |site| sets.check_draw(&pool.spec, site).is_err();
+                if !may_grant(*node) {
+                    impact.stranded = impact.stranded.saturating_add(in_use);
+                } else if ledger.site_of(*node).is_some_and(is_closed) {
+                    impact.switching = impact.switching.saturating_add(in_use);
+                }
+            }
             // Units that no other site may grant are no replacement.
             if !surviving_sites.iter().any(|site| sets.check_draw(&pool.spec, site).is_ok()) {
                 continue;
             }
             // Free units are idle at a surviving node, or in the reserve (not allocated to any node).
-            let mut free = reports
-                .iter()
-                .filter(|(node, _)| !lost.contains(ledger, **node))
-                .filter(|(node, _)| keeps_quorum || ledger.configured_autonomy_ms(**node, *id) > 0)
+            let mut free = survivors
+                .filter(|(node, _)| may_grant(**node))
                 .map(|(_, report)| report.pool_use(*id).free)
                 .fold(0, u64::saturating_add);
             if keeps_quorum {
@@ -372,19 +388,21 @@ pub fn is_activated_manually(ledger: &Ledger, set: &SetName) -> bool {
         .is_some_and(|(_, placement)| placement.activation == Some(FailoverMode::Manual))
 }
 
-/// For each site and feature, the units in use that no other site could take over. The number is 0
-/// if no backup set covers the site, because then the customer has not bought a replacement.
+/// For each site and feature, the units in use that no other site could take over. The number is 0 if
+/// the customer has bought no replacement for the site, unless its loss would stop other sites, too.
 #[must_use]
 pub fn unreplaced_units_by_site(
     ledger: &Ledger,
+    voters: &VoterHealth,
     reports: &ReportsByNode<'_>,
 ) -> Vec<(SiteName, FeatureId, u64)> {
     let sites = ledger.sites().flat_map(|(site, _)| {
-        let is_covered = ledger.sets().iter().any(|(_, set)| set.is_backup_for(site));
         let lost = FailureDomain::Site(site.clone());
-        let impacts = LossScenario::failure(ledger, &lost).impact_by_feature(reports).into_iter();
-        impacts.map(move |(feature, impact)| {
-            (site.clone(), feature, if is_covered { impact.unreplaced_units() } else { 0 })
+        let scenario = LossScenario::failure(ledger, &lost, voters);
+        let counts = ledger.sets().iter().any(|(_, set)| set.is_backup_for(site))
+            || (!scenario.keeps_quorum && ledger.sites().count() > 1);
+        scenario.impact_by_feature(reports).into_iter().map(move |(feature, impact)| {
+            (site.clone(), feature, if counts { impact.unreplaced_units() } else { 0 })
         })
     });
     sites.collect()
@@ -424,6 +442,24 @@ mod tests {
         }
     }
 
+    /// Voters that no failure hits.
+    fn witnesses() -> VoterHealth {
+        VoterHealth([(NodeId(9), true)].into())
+    }
+
+    #[test]
+    fn a_loss_of_the_quorum_leaves_the_calls_of_both_sites_uncovered() {
+        let sets = vec![production_set("all", &[("cpa", 10)])];
+        let mut ledger = bootstrapped_ledger(&[(1, "east"), (2, "west")], sets);
+        open_next_lease(&mut ledger, 1, 1);
+        open_next_lease(&mut ledger, 2, 1);
+        let (east, west) = (report(FIRST_POOL, 7, 1), report(FIRST_POOL, 1, 1));
+        let reports = BTreeMap::from([(NodeId(1), &east), (NodeId(2), &west)]);
+        let voters = VoterHealth([(NodeId(1), true), (NodeId(2), true)].into());
+        let by_site = unreplaced_units_by_site(&ledger, &voters, &reports);
+        assert_eq!(by_site.iter().map(|row| row.2).collect::<Vec<_>>(), [8, 8]);
+    }
+
     fn lost_site(name: &str) -> FailureDomain {
         FailureDomain::Site(name.parse().unwrap())
     }
@@ -444,14 +480,18 @@ mod tests {
         let west = report(FIRST_POOL, 1, 1);
         let reports = BTreeMap::from([(NodeId(1), &east), (NodeId(2), &west)]);
         let lost = |ledger: &Ledger, site: &str| {
-            LossScenario::failure(ledger, &lost_site(site)).impact_by_feature(&reports)["cpa"]
+            LossScenario::failure(ledger, &lost_site(site), &witnesses())
+                .impact_by_feature(&reports)["cpa"]
         };
         let east = lost(&ledger, "east");
-        assert_eq!(east, LossImpact { in_use: 7, free: 3, backup: 3, frozen: 8, withheld: 0 });
+        assert_eq!(
+            east,
+            LossImpact { in_use: 7, free: 3, backup: 3, frozen: 8, ..LossImpact::default() }
+        );
         assert_eq!(east.unreplaced_units(), 1);
         assert_eq!(
             lost(&ledger, "west"),
-            LossImpact { in_use: 1, free: 3, backup: 0, frozen: 2, withheld: 0 }
+            LossImpact { in_use: 1, free: 3, backup: 0, frozen: 2, ..LossImpact::default() }
         );
         let placement = Placement { away: Some(AwayPolicy::Never), ..Placement::default() };
         let set = "eastern".parse().unwrap();
@@ -470,8 +510,8 @@ mod tests {
         let pools = ledger.pools().keys().map(|pool| (*pool, max_use)).collect();
         let absurd = GrantorReport { pools, ..GrantorReport::default() };
         let reports = BTreeMap::from([(NodeId(1), &absurd), (NodeId(2), &absurd)]);
-        let impact =
-            LossScenario::failure(&ledger, &lost_site("east")).impact_by_feature(&reports)["cpa"];
+        let impact = LossScenario::failure(&ledger, &lost_site("east"), &witnesses())
+            .impact_by_feature(&reports)["cpa"];
         assert_eq!(
             (impact.in_use, impact.free, impact.unreplaced_units()),
             (u64::MAX, u64::MAX, 0)
@@ -491,14 +531,15 @@ mod tests {
         let used = report(FIRST_POOL, 7, 1);
         let reports = BTreeMap::from([(NodeId(1), &used)]);
         let lost = FailureDomain::Node(NodeId(1));
-        let as_only_node = LossScenario::failure(&ledger, &lost).impact_by_feature(&reports)["cpa"];
+        let as_only_node =
+            LossScenario::failure(&ledger, &lost, &witnesses()).impact_by_feature(&reports)["cpa"];
         assert_eq!(
             as_only_node,
-            LossImpact { in_use: 7, free: 2, backup: 3, frozen: 8, withheld: 0 }
+            LossImpact { in_use: 7, free: 2, backup: 3, frozen: 8, ..LossImpact::default() }
         );
         open_next_lease(&mut ledger, 2, 1);
         assert_eq!(
-            LossScenario::failure(&ledger, &lost).impact_by_feature(&reports)["cpa"],
+            LossScenario::failure(&ledger, &lost, &witnesses()).impact_by_feature(&reports)["cpa"],
             LossImpact { backup: 0, ..as_only_node }
         );
     }

@@ -32,6 +32,7 @@
 //! | `calls::merging` | when the units of a checkout that moved here join the node's own |
 //! | `queue::{wait_queue, denial}` | which request is next; when and why one is denied |
 //! | `queue::lapsed_calls` | when calls that an outage has left without a license go first |
+//! | `queue::referrals` | when a standby site sends a caller to the production site |
 //! | `observer`, `engines`, `calls::holders`, `dry_run` | what operators see of calls |
 //! | `start_check` | which features an engine is told that it may use |
 //! | `lease::{renewal, local_lease}` | when the lease is opened and renewed, and when it ends |
@@ -53,6 +54,7 @@ pub mod activity;
 mod calls;
 mod dry_run;
 mod engines;
+mod expiring_set;
 mod invariant;
 mod lease;
 pub mod message;
@@ -90,6 +92,7 @@ use message::{GrantorEffect, GrantorResponse};
 use metering::MeteringState;
 use observations::Observations;
 use queue::lapsed_calls::LapsedCalls;
+use queue::referrals::Referrals;
 use queue::wait_queue::WaitQueue;
 use tenants::TenantState;
 use units::headroom::HeadroomState;
@@ -159,6 +162,7 @@ pub struct Grantor {
     queue: WaitQueue,
     /// Calls that an outage has left without a license. They go before new callers.
     lapsed_calls: LapsedCalls,
+    referrals: Referrals,
 
     tenants: TenantState,
     unlimited: UnlimitedState,
@@ -188,6 +192,7 @@ impl Grantor {
             merges: MergeSchedule::default(),
             queue: WaitQueue::default(),
             lapsed_calls: LapsedCalls::default(),
+            referrals: Referrals::default(),
             tenants: TenantState::default(),
             unlimited: UnlimitedState::default(),
             billing: MeteringState::default(),

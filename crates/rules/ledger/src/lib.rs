@@ -108,6 +108,7 @@ pub use sites::sets::{
     ContractPhase, ExpiryKind, InstalledEntitlement, NotServedReason, SetRecord, SetState, SetTable,
 };
 pub use sites::site::{DrainOrder, Outage, SiteHealthRecord};
+pub use sites::terms::TERMS_LEVEL;
 pub use tenants::{ReservationStatus, TenantCommand, TenantRefusal};
 pub use view::{AllocationView, Catalog, NodeView, PoolTotals};
 

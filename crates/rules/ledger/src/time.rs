@@ -164,7 +164,7 @@ impl Timings {
     /// time are shorter than a lease, so they don't delay a failover. The default is 3 s.
     #[must_use]
     pub fn listen_ms(&self) -> u64 {
-        self.lease_ms * 3 / 10
+        self.lease_ms.saturating_mul(3) / 10
     }
 
     /// How long the holder of a lease must be silent before it is probably gone: half a lease, or

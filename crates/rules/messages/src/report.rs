@@ -86,6 +86,9 @@ pub struct GrantorReport {
     pub policy: PolicyReport,
     #[serde(default, skip_serializing_if = "is_default")]
     pub autonomy: AutonomyReport,
+    /// The process has started from an older record of unlimited units than the ledger knew.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_record_outlived: bool,
     /// The node adds this.
     #[serde(default, skip_serializing_if = "is_default")]
     pub access: Box<AccessReport>,

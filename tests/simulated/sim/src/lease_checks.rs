@@ -389,7 +389,9 @@ impl SimWorld {
         // request is still valid. Then it may deny the repeat.
         let is_repeat = self.machines[state.machine].has_jumped
             && received.request.is_some_and(|request| state.granted.contains(&request));
-        if received.lines.is_empty() || !is_in_sync || is_repeat {
+        // A request that waits when the isolation begins is told to ask again.
+        let has_waited = received.received_at < self.now;
+        if received.lines.is_empty() || !is_in_sync || is_repeat || has_waited {
             return;
         }
         let status = state.grantor.status();

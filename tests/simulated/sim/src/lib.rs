@@ -30,8 +30,9 @@
 //! | `vendor` | a simulation of 200 days with a vendor that can't always be reached |
 //! | `crowd` | a simulation of many features and calls, with the real SDK in the engines |
 //! | `service` | a simulation that counts the callers whom a fault costs their license |
+//! | `life` | a simulation of two data centers through renewals, purchases and maintenance |
 //! | `witness` | a simulation that compares the cluster's numbers with what engines saw |
-//! | `memory_cluster`, `testbed` | the simpler cluster of `machines`, on which `crowd`, `service`, `witness` and the scenes run |
+//! | `memory_cluster`, `testbed` | the simpler cluster of `machines`, on which `crowd`, `service`, `life`, `witness` and the scenes run |
 //! | `runner`, `results` | many seeds on all cores, and their results |
 //!
 //! **Not simulated:** Raft, whose guarantees are assumed; disks; wire formats.
@@ -57,6 +58,7 @@ mod last_renewal;
 mod lasting_faults;
 mod leader;
 mod lease_checks;
+pub mod life;
 mod members;
 #[path = "../../machines/tests/machines/memory_cluster/mod.rs"]
 #[expect(dead_code, reason = "only the tests in `machines` use all of it")]

@@ -258,6 +258,22 @@ pub fn service(header: LayerResults, summary: &SeedsSummary) -> LayerResults {
     }
 }
 
+/// The results of the simulation of two data centers' ordinary life.
+#[must_use]
+pub fn life(header: LayerResults, summary: &SeedsSummary) -> LayerResults {
+    let checks = [
+        "the failover is as good as on the first day, or there was a warning",
+        "without a fault, an engine at either site gets every bought unit",
+        "the loss of a site costs exactly the calls and units that `failover what-if` has predicted",
+    ];
+    LayerResults {
+        checks: checks.map(str::to_owned).to_vec(),
+        violations: summary.failures.len() as u64,
+        not_covered: vec!["Raft, the License Node, and faults during maintenance".to_owned()],
+        ..service(header, summary)
+    }
+}
+
 const SERVICE_CHECKS: [&str; 3] = [
     "no call is lost unless the outage outlasts its license, in each run",
     "service is normal after the time that the fault may take, in each run",

@@ -9,7 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use leasehold_results::{MutationResult, revision};
 
@@ -249,10 +249,10 @@ pub fn measure_detection(mutation: Mutation, first_seed: u64) -> MutationResult 
     let first = mutation.first_seed() + first_seed;
     let measured = Mutex::new((Duration::ZERO, BTreeMap::new()));
     let run_timed = |seed| {
-        let started_at = Instant::now();
+        let time_before = processor_time();
         let violation = run(seed, Some(mutation)).violation;
         let (time, violations) = &mut *measured.lock().unwrap_or_else(PoisonError::into_inner);
-        *time += started_at.elapsed();
+        *time += processor_time().saturating_sub(time_before);
         violations.extend(violation.map(|violation| (seed, violation)));
         violations.is_empty()
     };
@@ -272,6 +272,13 @@ pub fn measure_detection(mutation: Mutation, first_seed: u64) -> MutationResult 
         seconds_per_catch: time.as_secs().checked_div(violations.len() as u64),
         by: caught.map(|(seed, violation)| format!("seed {seed}: {violation}")).unwrap_or_default(),
     }
+}
+
+/// That of this thread, so that other programs on the machine don't count.
+fn processor_time() -> Duration {
+    let statistics = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
+    let nanoseconds = statistics.split(' ').next().and_then(|field| field.parse().ok());
+    Duration::from_nanos(nanoseconds.expect("Linux's statistics of the scheduler"))
 }
 
 /// The seeds with the same profile of faults as the known one come first, because most rules show

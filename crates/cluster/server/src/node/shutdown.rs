@@ -28,6 +28,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait for the commit that ends the lease. A node that can't reach a majority must not
 /// delay its stop for longer.
 const LEASE_CLOSE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Leaves time for the other steps, however rare heartbeats are.
+const PEER_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The leader records a stop within a second. One that was just elected needs three more.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long to wait until the Raft log is closed and a snapshot is written. Giving up is safe,
@@ -110,6 +112,9 @@ async fn prepare_to_stop(Member { grantor, membership, context, .. }: &Member) {
     membership.mark_stopping();
     // Without a quorum, the home of a resident backup set activates it by itself.
     let _ = tokio::time::timeout(LEASE_CLOSE_TIMEOUT, announce_stop(context)).await;
+    let wait_ms =
+        context.consensus.read(|replica| replica.ledger.wait_before_stop_ms(context.node));
+    tokio::time::sleep(Duration::from_millis(wait_ms).min(PEER_WAIT_MAX)).await;
     let is_closed = give_up_lease(context, grantor.retire().await.unwrap_or_default()).await;
     context.journal.flush().await;
     if is_closed && let Some(epoch) = grantor.status().await.logged_stop {

@@ -263,8 +263,8 @@ fn leases_and_pools() {
     // how many units would still be missing in such an outage.
     describe_gauge!(
         "leasehold_site_loss_uncovered_units",
-        "Units in use at a site that the other sites could not provide if the site failed, \
-         although a backup set covers it."
+        "Units of running calls that the other sites could not provide if the site failed. \
+         Only for a site that has a backup set, or whose loss ends the quorum."
     );
     describe_gauge!(
         "leasehold_backup_file_age_seconds",

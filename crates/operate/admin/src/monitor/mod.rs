@@ -267,7 +267,7 @@ impl Monitor {
                 state.shortfalls.publish(ledger, grantor.local_decisions.today);
                 publish::divergences(&replica.divergence_detector);
                 let Some((received_at, reports)) = state.reports.get(now) else { return };
-                publish::sites(ledger, reports);
+                publish::sites(ledger, raft_status, reports);
                 publish::certificates(ledger, reports);
                 publish::clocks(&wrong_clocks(replica, received_at, reports));
                 if let Some(totals) = &mut state.cluster_totals {

@@ -301,11 +301,12 @@ fn sites_and_backups(ledger: &Ledger) {
 
 /// Publishes the two metrics of a site that need the reports of all nodes:
 ///
-/// * For a site that has a backup set: the units in use that could not be replaced if it failed.
+/// * For a site that has a backup set or the quorum: the units in use that could not be replaced if it failed.
 /// * Whether only nodes of other sites serve the site's engines.
-pub(super) fn sites(ledger: &Ledger, reports: &NodeReports) {
+pub(super) fn sites(ledger: &Ledger, raft: &ConsensusStatus, reports: &NodeReports) {
     let reports = LiveReports::new(ledger, reports).reports;
-    for (site, feature, units) in loss::unreplaced_units_by_site(ledger, &reports) {
+    let voters = crate::service::readiness::known_voters(ledger, raft);
+    for (site, feature, units) in loss::unreplaced_units_by_site(ledger, &voters, &reports) {
         let labels = [("member_site", site.to_string()), ("feature", feature.to_string())];
         gauge!("leasehold_site_loss_uncovered_units", &labels).set(to_gauge(units));
     }

@@ -31,6 +31,7 @@ mod orders;
 mod placement;
 pub mod policy;
 mod pool_status;
+pub(crate) mod readiness;
 pub mod recovery;
 pub(crate) mod sets;
 pub(crate) mod status;

@@ -44,7 +44,7 @@ use crate::service::isolation::IsolatedNode;
 use crate::service::pool_status::{add_usable_sites, pool_statuses};
 use crate::service::timings::wire_timings;
 use crate::service::warnings::{self, Warning};
-use crate::service::{clocks, fault_tolerance, member_warnings, recovery};
+use crate::service::{clocks, fault_tolerance, member_warnings, readiness, recovery};
 
 /// How long it may take until a heartbeat is applied, on a busy machine.
 const MAX_COMMIT_MS: u64 = 500;
@@ -294,6 +294,7 @@ fn collect_warnings(
         .chain(warnings::collect(ledger, sources.node, certificates, &sources.calendar))
         .chain(rehearsal)
         .chain(member_warnings::collect(ledger, &sources.raft))
+        .chain(readiness::warnings(ledger, &sources.raft, &live.reports))
         .chain(
             recovery::old_backup_warning(ledger).filter(|_| sources.purpose == Purpose::Production),
         )

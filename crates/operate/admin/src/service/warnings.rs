@@ -61,11 +61,11 @@ impl Warning {
         Self(v1::StatusWarning { node_id: node.0, ..self.0 })
     }
 
-    fn about_site(self, site: &SiteName) -> Self {
+    pub(super) fn about_site(self, site: &SiteName) -> Self {
         Self(v1::StatusWarning { site: site.to_string(), ..self.0 })
     }
 
-    fn about_set(self, set: &SetName) -> Self {
+    pub(super) fn about_set(self, set: &SetName) -> Self {
         Self(v1::StatusWarning { set: set.to_string(), ..self.0 })
     }
 
@@ -286,7 +286,7 @@ pub(crate) fn unplaced_successors(ledger: &Ledger, today: Date) -> Vec<String> {
     let pairs = ledger.unplaced_successors(today, EXPIRY_WARNING_DAYS).into_iter();
     let pairs = pairs.map(|(old, new)| {
         format!(
-            "set {new} is used as its entitlement says, but operators have placed set {old} before it: to do the same, \
+            "set {new} lacks the placement that operators have given to set {old} before it: to do the same, \
              run `leasehold set place {new} --like {old} --reason renewal`"
         )
     });

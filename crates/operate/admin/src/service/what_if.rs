@@ -8,11 +8,13 @@
 //! A `Departure` says how the site or node stops. It fails (`Unspecified`), is removed from the
 //! cluster, or is fenced. A fenced node grants nothing, but keeps running and voting.
 
+use std::collections::BTreeMap;
+
 use leasehold_analysis::loss::{
     self, DisplacedConnections, FailureDomain, LossImpact, LossScenario, VoterHealth,
 };
 use leasehold_display::format_list;
-use leasehold_ledger::id::NodeId;
+use leasehold_ledger::id::{FeatureId, NodeId};
 use leasehold_ledger::time::Timings;
 use leasehold_ledger::{Ledger, SetRecord, UNLIMITED_AUTONOMY_MS};
 use leasehold_node::peers::NodeReports;
@@ -40,8 +42,8 @@ pub(crate) fn what_if(
     let keeps_quorum = remaining.has_quorum();
     let is_orderly = departure != v1::Departure::Unspecified;
     let scenario = LossScenario { ledger, lost, keeps_quorum, is_orderly };
-    let impacts = scenario.impact_by_feature(&live.reports).into_iter();
-    let losses = impacts.map(|(feature, loss)| wire_loss(feature.to_string(), loss));
+    let impacts = scenario.impact_by_feature(&live.reports);
+    let losses = impacts.iter().map(|(feature, loss)| wire_loss(feature.to_string(), *loss));
     let backups = scenario.activated_sets().into_iter();
     let activation_delay_ms = backups.map(|name| ledger.activation_delay_ms(name)).max();
     // Two delays begin when the leases of the lost nodes end. Backup sets (standby licenses) wait
@@ -54,6 +56,7 @@ pub(crate) fn what_if(
     } else {
         warnings.push(no_quorum_warning(scenario));
         warnings.extend(recovery_advice(scenario, &remaining));
+        warnings.extend(stranded_warning(&impacts));
     }
     if !is_orderly {
         warnings.extend(withheld_warnings(scenario, &timings));
@@ -139,6 +142,18 @@ fn recovery_advice(scenario: LossScenario<'_>, remaining: &VoterHealth) -> Optio
         }
     };
     Some(advice.to_owned())
+}
+
+fn stranded_warning(impacts: &BTreeMap<FeatureId, LossImpact>) -> Option<String> {
+    let stranded = impacts.iter().filter(|(_, impact)| impact.stranded > 0);
+    let units = stranded.map(|(feature, impact)| format!("{} of {feature}", impact.stranded));
+    let units: Vec<String> = units.collect();
+    (!units.is_empty()).then(|| {
+        format!(
+            "Calls at the other nodes lose their units without an autonomy, too: {}.",
+            format_list(units)
+        )
+    })
 }
 
 /// Without a quorum, no units are released anyway.
@@ -229,7 +244,7 @@ fn vendor_contact_warning(
 
 fn wire_loss(feature: String, loss: LossImpact) -> v1::Loss {
     let uncovered = loss.unreplaced_units();
-    let LossImpact { in_use: running, free, backup, frozen, withheld } = loss;
+    let LossImpact { in_use: running, free, backup, frozen, withheld, .. } = loss;
     v1::Loss { feature, running, free, backup, frozen, uncovered, withheld }
 }
 

@@ -186,7 +186,8 @@ async fn preview_effects(
 /// Shows what would be left without a site or a node: whether a quorum remains, and whether the
 /// running calls there would find license units elsewhere.
 pub(crate) fn what_if_blocks(context: &PageContext, response: &v1::WhatIfResponse) -> Vec<Block> {
-    let mut losses: Vec<_> = response.losses.iter().filter(|loss| loss.running > 0).collect();
+    let mut losses: Vec<_> =
+        response.losses.iter().filter(|loss| loss.running > 0 || loss.uncovered > 0).collect();
     losses.sort_by_key(|loss| Reverse((loss.uncovered, loss.running)));
     let sum = |field: fn(&v1::Loss) -> u64| {
         losses.iter().map(|loss| field(loss)).fold(0, u64::saturating_add)
@@ -200,7 +201,7 @@ pub(crate) fn what_if_blocks(context: &PageContext, response: &v1::WhatIfRespons
             Cell::from(votes).with_tone(if has_quorum { Tone::Good } else { Tone::Bad }),
         ),
         ("Units in calls that must move", sum(|loss| loss.running).into()),
-        ("Of these, not covered elsewhere", Cell::from(sum(|loss| loss.uncovered)).warn_if_any()),
+        ("Units that calls would lack", Cell::from(sum(|loss| loss.uncovered)).warn_if_any()),
         ("Units that it keeps under an autonomy", withheld.into()),
         ("Its other units are free after", format_duration(response.frozen_for_ms).into()),
     ]);

@@ -369,6 +369,10 @@ impl From<v1::Episode> for EpisodeRow {
 }
 
 pub(super) fn text(status: &FailoverStatus) -> String {
+    if status.sites.is_empty() {
+        return "this node knows no sites, because it belongs to no cluster yet: ask a member with --admin\n"
+            .to_owned();
+    }
     let mut sites = new_table(&["SITE", "STATE", "FOR", "OUTAGE", "NOTE"], &["FOR", "OUTAGE"]);
     for site in &status.sites {
         sites.add_row([
@@ -486,7 +490,7 @@ struct FeatureLossRow {
     backup: u64,
     /// Held by the site or the node. Others could use them after `frozen_for_ms`.
     frozen: u64,
-    /// The part of `running` that `free` and `backup` can't replace.
+    /// What `free` and `backup` can't replace. Without a quorum, that includes calls at other nodes.
     uncovered: u64,
     /// Held by the site or the node with an autonomy, which has to end first.
     withheld: u64,
@@ -534,7 +538,7 @@ impl WhatIfOutput {
 
     /// Returns the warnings, and then one sentence for each feature.
     pub(super) fn text(&self) -> String {
-        let features = self.relevant_losses().iter().map(|loss| self.describe_loss(loss));
+        let features = self.relevant_losses().map(|loss| self.describe_loss(loss));
         let rows = self.warnings.iter().cloned().chain(features);
         let mut text: String = rows.map(|row| row + "\n").collect();
         if !self.complete {
@@ -545,16 +549,16 @@ impl WhatIfOutput {
 
     /// Returns the node's warnings, and one more for each feature that would lack units.
     pub(super) fn all_warnings(&self) -> Vec<String> {
-        let uncovered = self.relevant_losses().iter().filter(|loss| loss.uncovered > 0);
+        let uncovered = self.relevant_losses().filter(|loss| loss.uncovered > 0);
         let uncovered = uncovered.map(|loss| self.describe_loss(loss));
         self.warnings.iter().cloned().chain(uncovered).collect()
     }
 
-    /// The losses that are worth printing. There are none if nothing would be granted.
-    fn relevant_losses(&self) -> &[FeatureLossRow] {
+    /// The losses that are worth printing. If nothing would be granted, no feature is called covered.
+    fn relevant_losses(&self) -> impl Iterator<Item = &FeatureLossRow> {
         let keeps_quorum = self.votes_left >= self.votes_needed;
         let has_units = self.features.iter().any(|loss| loss.free > 0 || loss.backup > 0);
-        if keeps_quorum || has_units { &self.features } else { &[] }
+        self.features.iter().filter(move |loss| keeps_quorum || has_units || loss.uncovered > 0)
     }
 
     fn describe_loss(&self, loss: &FeatureLossRow) -> String {

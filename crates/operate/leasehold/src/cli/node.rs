@@ -8,7 +8,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use leasehold_types::names::NodeName;
+use leasehold_types::names::{NodeId, NodeName};
 use leasehold_wire::v1;
 use serde::Serialize;
 
@@ -171,11 +171,20 @@ async fn remove(options: NodeActionOptions, output: Output) -> Result<(), Failur
     let NodeActionOptions { member, reason } = options;
     let (node, target) = member.resolve().await?;
     warn_of_loss(&target, node, v1::Departure::Removed).await;
+    remove_member(&target, node, reason).await?;
+    print_change(output, node, "removed")
+}
+
+pub(super) async fn remove_member(
+    target: &AdminTarget,
+    node: u64,
+    reason: String,
+) -> Result<(), Failure> {
     let request = v1::RemoveNodeRequest { node_id: node, reason };
     let removed =
         target.call_with_timeout(REMOVAL_TIMEOUT, target.client().remove_node(request)).await?;
     removed.warnings.iter().for_each(|warning| print_notice(warning));
-    print_change(output, node, "removed")
+    Ok(())
 }
 
 async fn fence(options: FenceOptions, output: Output) -> Result<(), Failure> {
@@ -194,7 +203,11 @@ async fn fence(options: FenceOptions, output: Output) -> Result<(), Failure> {
 
 /// Refuses `option` for a node that answers the operator. The leader does the same, but can't
 /// ask a node that is cut off.
-async fn require_no_answer(target: &AdminTarget, node: u64, option: &str) -> Result<(), Failure> {
+pub(super) async fn require_no_answer(
+    target: &AdminTarget,
+    node: u64,
+    option: &str,
+) -> Result<(), Failure> {
     let status = status::fetch(target).await?;
     let Some(member) = status.nodes.iter().find(|member| member.node_id == node) else {
         return Ok(());
@@ -243,6 +256,13 @@ impl FromStr for NodeArgument {
 }
 
 impl NodeArgument {
+    pub(super) fn id(&self) -> Option<NodeId> {
+        match self {
+            Self::Id(id) => Some(NodeId(*id)),
+            Self::Name(_) => None,
+        }
+    }
+
     /// Returns the node's id. If a name is given, asks the cluster for the id.
     pub(super) async fn resolve_id(&self, target: &AdminTarget) -> Result<u64, Failure> {
         let name = match self {
@@ -255,7 +275,7 @@ impl NodeArgument {
 }
 
 /// Finds a member by its name.
-fn find_node_id(name: &str, nodes: &[v1::NodeStatus]) -> Result<u64, String> {
+pub(super) fn find_node_id(name: &str, nodes: &[v1::NodeStatus]) -> Result<u64, String> {
     let members = nodes.iter().filter(|node| node.lease() != v1::LeaseState::Removed);
     let list = |nodes: &[&v1::NodeStatus]| {
         let labels = nodes.iter().map(|node| format!("{} ({})", node.node_id, node.name));

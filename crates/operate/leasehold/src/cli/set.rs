@@ -121,7 +121,7 @@ struct BackupOptions {
     #[arg(long, value_name = "WHO")]
     stand_down: Option<ModeArgument>,
     /// How long a site must be down before the set becomes active.
-    #[arg(long, value_name = "TIME", value_parser = timespan::parse)]
+    #[arg(long, value_name = "TIME", value_parser = timespan::parse_or_zero)]
     activate_after: Option<u64>,
 }
 

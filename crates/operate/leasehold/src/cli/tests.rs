@@ -437,8 +437,8 @@ fn what_if_says_first_that_no_majority_is_left_and_calls_nothing_covered() {
     let losses = example_what_if(1, &[no_majority]);
     let text = losses.text();
     assert_eq!(text.lines().next(), Some(no_majority));
-    assert!(!text.contains("covered"), "{text}");
-    assert_eq!(losses.all_warnings(), [no_majority]);
+    assert!(!text.contains("covered") && text.contains("26 NOT COVERED"), "{text}");
+    assert_eq!(losses.all_warnings().len(), 2);
 }
 
 #[test]

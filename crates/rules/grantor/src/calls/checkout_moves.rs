@@ -20,9 +20,10 @@ use leasehold_ledger::time::Moment;
 use leasehold_messages::ResponseTicket;
 
 use crate::EngineSlot;
-use crate::calls::hand_over::{ExpiringCheckoutSet, to_allocation_lines};
+use crate::calls::hand_over::to_allocation_lines;
 use crate::calls::slow_moves::SlowMoves;
 use crate::calls::states::MovePhase;
+use crate::expiring_set::ExpiringCheckoutSet;
 use crate::invariant::GrantorInvariantError;
 use crate::message::EngineUsage;
 use crate::queue::wait_queue::{QueueKey, WaitQueue};

@@ -32,6 +32,7 @@ use crate::calls::checkout_table::CheckoutOrigin;
 use crate::calls::states::CheckoutState;
 use crate::lease::granting_right::GrantingRight;
 use crate::message::{CheckoutItem, CheckoutLifetime, GrantorEffect, GrantorResponse};
+use crate::queue::referrals::referral;
 use crate::queue::wait_queue::{Waiter, WaiterKind, total_units};
 use crate::tenants::reserved_parts::{PoolReach, PoolScope};
 
@@ -40,7 +41,7 @@ const UNDECLARED_TENANTS_LEVEL: Level = Level(4);
 /// The longest time that a request with `wait_ms` = 0 stays queued while the node asks the leader
 /// for units. Phone callers notice a pause of more than half a second.
 const NO_WAIT_TIMEOUT_MS: u64 = 450;
-/// While another site has backup units, a request waits only for idle units that are on their way here.
+/// While another site has more units, a request waits only for idle units that are on their way here.
 const REFERRED_TIMEOUT_MS: u64 = 2_000;
 
 impl Grantor {
@@ -79,7 +80,12 @@ impl Grantor {
             self.count_repeated_grant(now.steady, item.request);
             return Ok(());
         }
+        let may_refer = self.may_refer(now.steady, item);
         if let Some(denial) = self.immediate_denial(now, right, &item.lines, item.engine_build) {
+            if may_refer && self.may_fit_elsewhere(&denial) {
+                self.remember_referral(now.steady, item.request);
+                return Err(referral());
+            }
             return Err(denial);
         }
         self.remember_request(now.steady, item, content_hash);
@@ -101,6 +107,7 @@ impl Grantor {
         }
         let origin = self.origin_of(item, tenant, content_hash);
         let scope = self.pool_scope(&item.lines, item.engine_build, tenant, PoolReach::OwnFirst);
+        let scope = PoolScope { may_refer, ..scope };
         let has_permits = self.has_free_permits(right, tenant, &item.lines);
         if has_permits
             && (is_isolated || self.can_bypass_queue(now, &item.lines, scope))
@@ -120,6 +127,14 @@ impl Grantor {
             return Err(DenialKind::CutOff.into());
         }
         let waiter = self.new_waiter(now, item, origin, scope, ticket);
+        self.enqueue(now, item, waiter, has_permits);
+        Ok(())
+    }
+
+    fn enqueue(&mut self, now: Now, item: &CheckoutItem, waiter: Waiter, has_permits: bool) {
+        if waiter.scope.may_refer {
+            self.remember_referral(now.steady, item.request);
+        }
         let wait_ms = waiter.deadline.since(now.steady);
         if has_permits {
             self.wait_for_licenses(now, waiter);
@@ -131,7 +146,6 @@ impl Grantor {
                 .activity
                 .push(now.steady, Activity::Waiting { request: item.request.into(), wait_ms });
         }
-        Ok(())
     }
 
     /// Why the grantor would deny any client these units at this moment, even if all of them were
@@ -249,9 +263,8 @@ impl Grantor {
         ticket: ResponseTicket,
     ) -> Waiter {
         // Even a no-wait request waits briefly, so that the leader can supply free units.
-
-        let is_referred =
-            item.lines.iter().any(|line| self.catalog.directory.is_referred(&line.feature));
+        let is_referred = scope.may_refer
+            || item.lines.iter().any(|line| self.catalog.directory.is_referred(&line.feature));
         let wanted_ms =
             if is_referred { item.wait_ms.min(REFERRED_TIMEOUT_MS) } else { item.wait_ms };
         let wait_ms = wanted_ms.clamp(NO_WAIT_TIMEOUT_MS, WAIT_MS_MAX).min(self.max_wait_ms());

@@ -125,22 +125,21 @@ impl Grantor {
         Ok(())
     }
 
-    /// Whether a backup site on standby sends a call back to the production site. Engines move calls to their own
-    /// site, and if that then dies with the quorum, the production site lacks those units for the whole outage.
+    /// Whether a call must keep its unlimited production units at their healthy home. Engines move calls to their
+    /// own site, and if that then dies with the quorum, the home lacks those units for the whole outage.
     /// A call whose renewal is overdue may move, because its engine may reach no other node.
     fn should_stay_at_home(&self, now: Now, receipt: &Receipt, age_ms: u64) -> bool {
-        let directory = &self.catalog.directory;
-        let is_standing_by = |line: &ReceiptLine| {
-            self.catalog.spec(line.pool).is_some_and(|spec| {
-                directory.is_referred(&spec.feature)
-                    && directory.open_pools(&spec.feature, None).next().is_none()
+        let belongs_elsewhere = |line: &ReceiptLine| {
+            self.catalog.set_of(line.pool).is_some_and(|set| {
+                set.stays_at_home() && set.home.as_ref() != Some(&self.config.site)
             })
         };
         receipt.node != self.config.node
+            && !self.unlimited.autonomy.view.site_nodes.contains(&receipt.node)
+            && self.moves.source_node(receipt.node).epoch.is_some()
             && (1..self.catalog.timings().checkout_ttl_ms / 2).contains(&age_ms)
             && self.lease.has_leader(now.steady, self.catalog.timings())
-            && self.catalog.are_unlimited(&receipt.lines)
-            && receipt.lines.iter().all(is_standing_by)
+            && receipt.lines.iter().any(belongs_elsewhere)
     }
 
     /// Creates a move for this checkout. Returns `false` if there already is one.

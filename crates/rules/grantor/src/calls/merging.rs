@@ -20,8 +20,9 @@ use leasehold_ledger::id::{AllocationId, CheckoutId};
 use leasehold_ledger::time::{Moment, Now};
 
 use crate::Grantor;
-use crate::calls::hand_over::{ExpiringCheckoutSet, to_allocation_lines};
+use crate::calls::hand_over::to_allocation_lines;
 use crate::calls::states::CheckoutState;
+use crate::expiring_set::ExpiringCheckoutSet;
 use crate::receipt::{ReceiptLine, ReceiptLines};
 
 /// A checkout's forwarding records may exist for this long after the checkout's old receipts have

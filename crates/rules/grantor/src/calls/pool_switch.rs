@@ -111,7 +111,7 @@ impl Grantor {
 
     /// Takes free units to replace a line: the same number, of the same feature. The checkout does
     /// not store its engine's build date, so this assumes the newest build that the line's set
-    /// allows.
+    /// allows. A call that would be lost otherwise may use any set, as a substitute may.
     fn take_replacement(
         &mut self,
         now: Now,
@@ -120,12 +120,12 @@ impl Grantor {
         line: &ReceiptLine,
     ) -> Option<ReceiptLines> {
         let feature = self.catalog.spec(line.pool)?.feature.clone();
-        let newest_build = self.catalog.maintenance_until(line.pool)?;
         let lines = [FeatureUnits { feature, units: line.units.get() }];
         // A call borrows reserved units only if it can't continue on its own.
         let is_lost = right != GrantingRight::Leased && !self.may_grant_line(right, line);
         let reach = if is_lost { PoolReach::Borrowing } else { PoolReach::OwnAndShared };
-        let scope = self.pool_scope(&lines, Some(newest_build), tenant, reach);
+        let engine_build = self.catalog.maintenance_until(line.pool).filter(|_| !is_lost);
+        let scope = self.pool_scope(&lines, engine_build, tenant, reach);
         self.take_units(now, &lines, PoolScope { excludes_burst: !is_lost, ..scope }).ok()
     }
 

@@ -25,8 +25,9 @@ use leasehold_types::limits::ACTIONS_PER_OPERATION_MAX;
 
 use crate::Grantor;
 use crate::calls::checkout_moves::{CheckoutMove, SourceNode};
-use crate::calls::hand_over::{ExpiringCheckoutSet, to_allocation_lines};
+use crate::calls::hand_over::to_allocation_lines;
 use crate::calls::states::MovePhase;
+use crate::expiring_set::ExpiringCheckoutSet;
 use crate::receipt::Receipt;
 
 /// How long an attempt is remembered: enough for an engine to ask the other nodes and come back.

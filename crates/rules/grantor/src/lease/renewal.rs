@@ -272,6 +272,7 @@ impl Grantor {
             return;
         };
         self.lease.observe_epoch(view.newest_epoch);
+        self.distrust_outlived_record(now.steady, &view);
         self.lease.has_unreported_drop = awaits_surrender(&view);
         match outcome {
             OpenLeaseOutcome::Opened(epoch) if self.lease.may_accept(epoch) => {

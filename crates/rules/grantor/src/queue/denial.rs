@@ -29,6 +29,7 @@ impl Grantor {
         for (pool, _) in self.permit_needs(denial.tenant, &waiter.lines) {
             self.review_cap(now.steady, pool);
         }
+        self.pass_on_units_kept_for(now.steady, &waiter);
         match waiter.kind {
             WaiterKind::NewCheckout(origin) => {
                 for ticket in waiter.tickets {
@@ -67,7 +68,7 @@ impl Grantor {
         for demand in self.queue.demands().filter(|demand| !demand.no_wait.is_empty()) {
             let denial = self.definite_denial(&demand.key.lines, demand.key.scope);
             let Some(denial) = denial else { continue };
-            let denial = self.soften_allocation_denial(denial);
+            let denial = self.refer_or_deny(demand.key.scope, denial);
             // The denial applies only to requests that the allocator has already answered.
             let answered = demand.no_wait.iter().filter(is_answered);
             denials.extend(answered.map(|id| (*id, denial.clone())));
@@ -122,7 +123,8 @@ impl Grantor {
                 Some(_) | None if was_answered => self.timeout_denial(now, &waiter),
                 Some(_) | None => self.unanswered_reason(now).into(),
             };
-            self.deny_removed_waiter(now, waiter, self.soften_allocation_denial(denial));
+            let denial = self.refer_or_deny(waiter.scope, denial);
+            self.deny_removed_waiter(now, waiter, denial);
         }
     }
 

@@ -3,4 +3,5 @@
 
 pub(super) mod denial;
 pub(super) mod lapsed_calls;
+pub(super) mod referrals;
 pub(super) mod wait_queue;

@@ -32,6 +32,8 @@ pub(crate) struct PoolScope {
     pub tenant: TenantId,
     pub reach: PoolReach,
     pub excludes_burst: bool,
+    /// A shortage sends the caller to another site, whose bought units go before burst units.
+    pub may_refer: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -76,12 +78,10 @@ impl Grantor {
 
     /// The scope that a request for a new checkout would get now.
     pub(crate) fn current_scope(&self, waiter: &Waiter) -> PoolScope {
-        self.pool_scope(
-            &waiter.lines,
-            waiter.scope.engine_build,
-            waiter.tenant(),
-            PoolReach::OwnFirst,
-        )
+        let PoolScope { engine_build, may_refer, .. } = waiter.scope;
+        let scope =
+            self.pool_scope(&waiter.lines, engine_build, waiter.tenant(), PoolReach::OwnFirst);
+        PoolScope { may_refer, ..scope }
     }
 
     /// Queues the requests again whose tenant has gained or lost reserved units.
@@ -117,7 +117,7 @@ impl Grantor {
             let parts = self.open_parts(feature, scope.engine_build);
             pools.extend(parts.filter(|(_, owner)| *owner != scope.tenant).map(|(part, _)| part));
         }
-        if scope.excludes_burst {
+        if scope.excludes_burst || scope.may_refer {
             pools.retain(|pool| !self.catalog.is_burst(*pool));
         }
         if scope.reach == PoolReach::ResidentBackup {

@@ -97,7 +97,7 @@ impl GrantorFixture {
     pub(super) fn restart(&mut self) {
         self.process += 1;
         self.grantor = Grantor::new(self.grantor.config.clone());
-        self.grantor.load_record(self.record.clone());
+        self.grantor.load_record(self.record.clone(), process(self.process));
         self.is_connected = true;
         self.deliver_catalog();
     }

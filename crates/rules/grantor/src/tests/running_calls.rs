@@ -17,7 +17,7 @@ use leasehold_types::limits::LINES_PER_RECEIPT_MAX;
 use super::harness::*;
 use crate::calls::checkout_table::EXPIRY_BUCKET_MS;
 use crate::calls::slow_moves::RETRY_MEMORY_MS;
-use crate::message::GrantorResponse;
+use crate::message::{CheckoutItem, GrantorResponse};
 use crate::receipt::ReceiptLine;
 
 /// A grantor whose lease has ended can't tell which calls other nodes have taken over. Regression:
@@ -230,6 +230,22 @@ fn a_recall_for_a_third_node_does_not_hide_a_request_that_has_waited_longer() {
     fixture.is_connected = false;
     fixture.checkin(&receipt);
     let new_request = fixture.checkout(2, &[("cpa", 1)]);
+    assert_eq!(fixture.answer(new_request), None);
+}
+
+#[test]
+fn a_unit_that_waited_with_a_denied_request_goes_to_the_node_that_recalled_it() {
+    let mut fixture =
+        GrantorFixture::with_lease(vec![production_set("all", &[("cpa", 1), ("tts", 1)])]);
+    fixture.expect_granted(1, &[("tts", 1)]);
+    let both = fixture
+        .submit(CheckoutItem { wait_ms: 450, ..checkout_item(2, &[("cpa", 1), ("tts", 1)]) });
+    fixture.is_connected = false;
+    let recall = Recall { pool: FIRST_POOL, units: 1, waited_ms: 5_000 };
+    assert_eq!(fixture.grantor.handle_recall(fixture.now(), &[recall]), []);
+    fixture.advance(500);
+    fixture.expect_denial(both);
+    let new_request = fixture.checkout(3, &[("cpa", 1)]);
     assert_eq!(fixture.answer(new_request), None);
 }
 

@@ -152,6 +152,7 @@ fn a_call_keeps_its_unlimited_unit_if_its_node_crashes_before_the_commit_of_its_
 fn a_reclaim_that_has_missed_its_operation_leaves_with_the_next_one() {
     for (wait_ms, is_sent) in [(0, true), (3_000, false)] {
         let (mut fixture, receipt) = with_call_at_node_2();
+        fixture.advance(AFTER_HEARTBEAT_MS);
         fixture.is_connected = false;
         fixture.checkout(1, &[("cpa", 1)]);
         let earlier = fixture.unanswered_operation();

@@ -127,7 +127,9 @@ impl HeadroomState {
     /// Makes the next operation return units that became free, as far as requests at another node
     /// still need them.
     pub(crate) fn yield_to_remote_waiters(&mut self, pool: PoolId, units: u64) {
-        let Some(waiters) = self.remote_waiters.get_mut(&pool) else { return };
+        let Some(waiters) = self.remote_waiters.get_mut(&pool).filter(|_| units > 0) else {
+            return;
+        };
         let yielded = units.min(waiters.units);
         waiters.units -= yielded;
         if waiters.units == 0 {

@@ -30,7 +30,7 @@ use leasehold_types::limits::{ACTIONS_PER_OPERATION_MAX, RESERVATIONS_MAX, WAIT_
 use crate::Grantor;
 use crate::calls::hand_over::to_allocation_lines;
 use crate::calls::states::CheckoutState;
-use crate::queue::wait_queue::{GroupDemand, WaiterId};
+use crate::queue::wait_queue::{GroupDemand, Waiter, WaiterId};
 use crate::tenants::reserved_parts::PoolScope;
 
 /// The maximum number of the grantor's own actions in one operation. The rest of the limit is left
@@ -84,6 +84,18 @@ impl Grantor {
             Some(_) | None => 0,
         };
         balance.free().saturating_sub(reserved)
+    }
+
+    /// A request that leaves unserved may have kept free units from a recall. They go to the node that asked.
+    pub(crate) fn pass_on_units_kept_for(&mut self, now: Moment, waiter: &Waiter) {
+        for line in &waiter.lines {
+            for pool in self.pools_for(&line.feature, waiter.scope) {
+                if self.has_remote_waiter_priority(now, pool) {
+                    let units = self.recallable_units(now, pool).min(line.units);
+                    self.headroom.yield_to_remote_waiters(pool, units);
+                }
+            }
+        }
     }
 
     /// Whether a request at another node has priority over all waiting requests here that could use
@@ -385,6 +397,7 @@ impl Grantor {
             clock: self.wall_clock.reading(),
             policy: self.policy_report(),
             autonomy: self.autonomy_report(),
+            is_record_outlived: self.unlimited.inheritance.is_record_outlived,
             ..GrantorReport::default()
         };
         let mut pools: BTreeMap<PoolId, PoolUse> = BTreeMap::new();

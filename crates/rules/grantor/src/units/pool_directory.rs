@@ -30,6 +30,8 @@ pub(crate) struct PoolDirectory {
     pools: BTreeMap<PoolId, (FeatureId, bool)>,
     /// See [`referred_features`].
     referred: BTreeSet<FeatureId>,
+    /// See [`features_with_more_elsewhere`].
+    more_elsewhere: BTreeSet<FeatureId>,
 }
 
 /// A pool of the feature that this site may draw from, now or at other times.
@@ -93,6 +95,7 @@ impl PoolDirectory {
             has_open_pool: pools.values().any(|(_, is_open)| *is_open),
             features,
             pools,
+            more_elsewhere: &features_with_more_elsewhere(catalog, site) - &referred,
             referred,
             has_burst_sets: catalog.sets.iter().any(|(_, set)| set.is_burst()),
         }
@@ -101,6 +104,10 @@ impl PoolDirectory {
     /// Whether a caller for whom this site has no units should try another site.
     pub(crate) fn is_referred(&self, feature: &FeatureId) -> bool {
         self.referred.contains(feature)
+    }
+
+    pub(crate) fn has_more_elsewhere(&self, feature: &FeatureId) -> bool {
+        self.more_elsewhere.contains(feature)
     }
 
     pub(crate) fn has_burst_sets(&self) -> bool {
@@ -289,6 +296,30 @@ fn referred_features(catalog: &Catalog, site: &SiteName) -> BTreeSet<FeatureId> 
     let resident_here = features_of(&|_, set| set.is_resident_backup() && set.serves_at(site));
     let standing_by = &resident_here - &features_of(&|spec, _| is_open_here(spec));
     &(&backed_up - &backed_up_here) | &(&standing_by & &features_of(&is_open_at_home))
+}
+
+/// The features of a standby site for which another site can use every pool that is open here, and one more.
+/// So no engine goes in circles.
+fn features_with_more_elsewhere(catalog: &Catalog, site: &SiteName) -> BTreeSet<FeatureId> {
+    if catalog.unlimited_sets.is_empty() {
+        return BTreeSet::new();
+    }
+    let mut by_feature: BTreeMap<&FeatureId, Vec<(&PoolSpec, &SetRecord)>> = BTreeMap::new();
+    for spec in catalog.pools.values() {
+        let set = catalog.sets.get(&spec.set).filter(|set| !set.is_burst());
+        by_feature.entry(&spec.feature).or_default().extend(set.map(|set| (spec, set)));
+    }
+    let is_open = |spec, at| catalog.sets.check_draw(spec, at).is_ok();
+    by_feature.retain(|_, pools| {
+        let (here, closed): (Vec<_>, Vec<_>) =
+            pools.iter().partition(|(spec, _)| is_open(*spec, site));
+        let mut homes = closed.iter().filter_map(|(spec, set): &(&PoolSpec, &SetRecord)| {
+            set.home.as_ref().filter(|home| set.is_home_up && is_open(*spec, *home))
+        });
+        pools.iter().any(|(_, set)| set.is_resident_backup() && set.serves_at(site))
+            && homes.any(|home| here.iter().all(|(spec, _)| is_open(*spec, home)))
+    });
+    by_feature.into_keys().cloned().collect()
 }
 
 /// This site's own sets come first, then sets for all sites, sets of other sites, backup sets, and burst sets.

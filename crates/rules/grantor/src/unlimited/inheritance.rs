@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use leasehold_ledger::id::{AllocationId, CheckoutId, Epoch};
+use leasehold_ledger::id::{AllocationId, CheckoutId, Epoch, ProcessId};
 use leasehold_ledger::time::{Moment, Now};
 use leasehold_ledger::{AllocationView, NodeView};
 use leasehold_messages::activity::Activity;
@@ -28,6 +28,9 @@ use crate::receipt::{Receipt, ReceiptLine, ReceiptLines};
 pub(crate) struct Inheritance {
     /// See [`super::record::AutonomyRecord::generation`].
     pub(super) generation: u64,
+    pub(super) process: ProcessId,
+    /// The ledger knew a later process than the record, so the disk may have been set back.
+    pub(crate) is_record_outlived: bool,
     /// The epoch of the record from which this process has resumed, unless it has dropped those units.
     resumed_epoch: Option<Epoch>,
     grace: Option<GracePeriod>,
@@ -60,7 +63,8 @@ impl Inheritance {
     }
 
     pub(crate) fn clear(&mut self) {
-        *self = Self { generation: self.generation, ..Self::default() };
+        let Self { generation, process, is_record_outlived, .. } = *self;
+        *self = Self { generation, process, is_record_outlived, ..Self::default() };
     }
 }
 
@@ -119,12 +123,30 @@ impl Grantor {
         self.checkouts.begin_generation(self.unlimited.inheritance.generation);
     }
 
+    /// Another process that has run since the record was written may have granted any of its units. So the
+    /// grace period begins anew, as after a crash.
+    pub(crate) fn distrust_outlived_record(&mut self, now: Moment, view: &NodeView) {
+        let inheritance = &mut self.unlimited.inheritance;
+        let process = view.autonomy.as_ref().and_then(|autonomy| autonomy.process);
+        let is_outlived = inheritance.resumed_epoch.is_some_and(|epoch| epoch < view.newest_epoch)
+            && process.is_some_and(|process| process != inheritance.process);
+        if !is_outlived || inheritance.is_record_outlived || self.lease.epoch().is_some() {
+            return;
+        }
+        inheritance.is_record_outlived = true;
+        let grace = inheritance.grace.get_or_insert_default();
+        grace.ends_at = self.catalog.old_receipts_expired_at(now);
+        grace.listed.clear();
+        self.balances.mark_free_as_unclaimed();
+    }
+
     /// Applies a view to a process that grants from its record, and has no lease yet.
     pub(crate) fn apply_view_without_lease(&mut self, now: Now, view: &NodeView) {
         let Some(resumed_epoch) = self.unlimited.inheritance.resumed_epoch else { return };
         if view.fenced && view.newest_epoch >= resumed_epoch {
             return self.on_lease_ended(now);
         }
+        self.distrust_outlived_record(now.steady, view);
         self.headroom.apply_overdrawn(view.version, &view.overdrawn);
         let mut live_epochs = view.live_epochs.clone();
         live_epochs.remove(&self.config.node);

@@ -271,6 +271,7 @@ impl Grantor {
     fn activate_due_sets(&mut self, now: Moment) {
         let state = &mut self.unlimited.autonomy;
         let Some(isolation) = &mut state.isolation else { return };
+        let confirmed_at = self.lease.grant_until().and(self.lease.local.confirmed_at());
         for (pool, _) in self.balances.iter().filter(|(_, balance)| balance.is_unlimited()) {
             let Some((set, delay_ms)) = self.catalog.local_activation_delay(pool) else { continue };
             let due_ms = self.catalog.timings().grant_window_ms().saturating_add(delay_ms);
@@ -279,10 +280,11 @@ impl Grantor {
                     state.next_review_at.min(Some(now + (due_ms - isolation.silent_ms)));
             } else if !isolation.activations.contains_key(set) {
                 let continues = state.view.episodes.get(set).copied();
-                isolation.activations.insert(
-                    set.clone(),
-                    LocalActivation { continues, ..LocalActivation::default() },
-                );
+                // A set that was active at the cut has stayed so since the ledger's last word.
+                let silent_ms = confirmed_at.map_or(isolation.silent_ms, |at| now.since(at));
+                let active_ms = continues.map_or(0, |_| silent_ms);
+                let activation = LocalActivation { active_ms, continues, peaks: BTreeMap::new() };
+                isolation.activations.insert(set.clone(), activation);
                 state.adoption = Adoption::Unreported;
             }
         }

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use leasehold_ledger::command::{AllocationAction, AllocationLine};
-use leasehold_ledger::id::{AllocationId, CheckoutId, Epoch};
+use leasehold_ledger::id::{AllocationId, CheckoutId, Epoch, ProcessId};
 use leasehold_ledger::time::{Moment, Now};
 use leasehold_ledger::units::Units;
 use leasehold_ledger::{AllocationView, UNLIMITED_AUTONOMY_MS};
@@ -87,7 +87,8 @@ impl RecordWriter {
 impl Grantor {
     /// Passes what an earlier process has saved in this data directory. Call it before anything else, and never
     /// in a directory that was copied or restored.
-    pub fn load_record(&mut self, record: AutonomyRecord) {
+    pub fn load_record(&mut self, record: AutonomyRecord, this_process: ProcessId) {
+        self.unlimited.inheritance.process = this_process;
         self.unlimited.record.saved = record;
         self.unlimited.record.source = RecordSource::Predecessor;
     }

@@ -20,10 +20,15 @@ use crate::command::{AllocationLine, CommandRefusal, MemberChange};
 use crate::event::EventKind;
 use crate::id::{AllocationId, CheckoutId, Epoch, NodeId, PoolId, ProcessId, SetName, SiteName};
 use crate::units::Units;
-use crate::{Allocation, AllocationState, AutonomyReport, EpisodeAge, FrozenLease, Ledger, Level};
+use crate::{
+    Allocation, AllocationState, AutonomyReport, EpisodeAge, FrozenLease, Ledger, Level, is_default,
+};
 
 /// The format level from which an autonomy may be unlimited.
 pub const UNLIMITED_LEVEL: Level = Level(4);
+
+/// From this format level on, a view names the node's process and the members of its site.
+const NAMED_VIEWS_LEVEL: Level = Level(5);
 
 /// The value of `autonomy_ms` that stands for no limit.
 pub const UNLIMITED_AUTONOMY_MS: u64 = u64::MAX;
@@ -70,6 +75,12 @@ pub struct AutonomyView {
     pub episodes: BTreeMap<SetName, EpisodeAge>,
     /// Only in a complete view: the checkouts that have left the node's live allocations.
     pub handed_over: BTreeSet<CheckoutId>,
+    /// The process of the node's newest lease.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub process: Option<ProcessId>,
+    /// The members at the node's site.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub site_nodes: BTreeSet<NodeId>,
 }
 
 impl Allocation {
@@ -153,6 +164,15 @@ impl Ledger {
         self.holders.get(node).is_some_and(|holder| holder.is_stopping)
     }
 
+    /// For how long a node serves after it has announced its stop. It gives its unlimited units to a peer at its
+    /// site, and they are stranded if that stops, too. So a fresh heartbeat has to show that the peer stays.
+    #[must_use]
+    pub fn wait_before_stop_ms(&self, node: NodeId) -> u64 {
+        let timings =
+            self.timings().filter(|_| self.holds_unlimited(node) && self.has_site_peer(node));
+        timings.map_or(0, |timings| 2 * timings.heartbeat_ms)
+    }
+
     /// The sites at which a restart keeps production units from new callers.
     pub(crate) fn restarting_sites(&self) -> impl Iterator<Item = &SiteName> {
         let restarting = self.holders.iter().filter(|(node, holder)| {
@@ -182,6 +202,10 @@ impl Ledger {
             let live = self.allocations.live_of(node);
             handed_over.extend(live.flat_map(|id| self.forwarding.checkouts_from(id)));
         }
+        let is_named = self.level >= NAMED_VIEWS_LEVEL;
+        let at_site = self.nodes().filter(|(_, other)| {
+            is_named && !other.removed && Some(&other.site) == self.site_of(node)
+        });
         Some(Box::new(AutonomyView {
             holds_units: self.holds_unlimited(node),
             has_site_peer: self.has_site_peer(node),
@@ -190,6 +214,8 @@ impl Ledger {
             contact: self.contact_count(),
             episodes: self.episode_ages(),
             handed_over,
+            process: self.lease(node).filter(|_| is_named).map(|lease| lease.process),
+            site_nodes: at_site.map(|(id, _)| id).collect(),
         }))
     }
 

@@ -1,8 +1,9 @@
 //! The operators' limits for burst sets. A limit shrinks the set's pools, as a smaller entitlement would, so no running
 //! call loses its units. A limit of 0 puts the set on standby.
 
-use leasehold_types::entitlement::{Date, LicenseSet, SetKind};
+use leasehold_types::entitlement::{LicenseSet, SetKind};
 
+use super::terms::{TERMS_LEVEL, TermName};
 use crate::command::CommandRefusal;
 use crate::id::{PoolId, SetName};
 use crate::{Ledger, SetRecord};
@@ -19,19 +20,25 @@ impl Ledger {
         if set.kind != SetKind::Burst {
             return None;
         }
-        let newest_first = self.placements.range::<SetName, _>(..=&set.name).rev();
-        newest_first
-            .filter(|(name, _)| contract_name(name) == contract_name(&set.name))
-            .find_map(|(_, (_, placement))| placement.limit)
+        let mut newest_first = self.placed_terms_until(&set.name).into_iter().rev();
+        newest_first.find_map(|name| self.placement(name)?.1.limit)
     }
 
     /// Operators can't name terms that have left the entitlement. So they remove their limit at the first one in it.
     pub(super) fn forget_ended_terms(&mut self, set: &SetName) {
-        let mut sets = self.entitlement.iter().flat_map(|installed| &installed.entitlement.sets);
-        let is_earlier_term =
-            |name: &SetName| name < set && contract_name(name) == contract_name(set);
-        if !sets.any(|entitled| is_earlier_term(&entitled.name)) {
-            self.placements.retain(|name, _| !is_earlier_term(name));
+        let term = TermName::of(set);
+        let is_earlier_term = |name: &SetName| {
+            let other = TermName::of(name);
+            if self.level >= TERMS_LEVEL {
+                other.precedes(term)
+            } else {
+                name < set && other.contract == term.contract
+            }
+        };
+        if !self.entitled_sets().iter().any(|entitled| is_earlier_term(&entitled.name)) {
+            let ended: Vec<SetName> =
+                self.placements.keys().filter(|name| is_earlier_term(name)).cloned().collect();
+            self.placements.retain(|name, _| !ended.contains(name));
         }
     }
 
@@ -46,13 +53,4 @@ impl Ledger {
         }
         self.set_pools(&entitlement)
     }
-}
-
-/// The License Node calls the later terms of `extra` by their first day, such as `extra-2028-01-01`.
-fn contract_name(set: &SetName) -> &str {
-    let name = set.as_str();
-    let is_date =
-        |suffix: &str| suffix.strip_prefix('-').is_some_and(|day| day.parse::<Date>().is_ok());
-    let (contract, suffix) = name.split_at(name.len().saturating_sub("-2028-01-01".len()));
-    if is_date(suffix) { contract } else { name }
 }

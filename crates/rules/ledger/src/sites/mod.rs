@@ -8,3 +8,4 @@ pub(super) mod placement;
 pub(super) mod resident;
 pub(super) mod sets;
 pub(super) mod site;
+pub(super) mod terms;

@@ -5,13 +5,14 @@
 //! A production set may have a *home* site, and operators may place it freely. A backup set becomes
 //! active when a site that it *covers* is down. Operators may leave out covered sites, but not add
 //! any. A placement is keyed by the set's name, so it stays in force under the next entitlement.
+//! `terms` passes it on to a renewal with another name.
 //!
 //! A set has one *pool* of units for each feature. A node *draws* (takes) units from a pool before
 //! it grants them to clients.
 
 use std::collections::BTreeMap;
 
-use leasehold_types::entitlement::{self, Date, LicenseSet, SetKind};
+use leasehold_types::entitlement::{self, LicenseSet, SetKind};
 use leasehold_types::limits::AUTONOMY_S_MAX;
 use serde::{Deserialize, Serialize};
 
@@ -159,6 +160,10 @@ impl Placement {
         if keep > entitled { Err(PlacementError::KeepsMore { keep, entitled }) } else { Ok(()) }
     }
 
+    pub(super) fn fits_kind(&self, kind: SetKind, level: Level) -> bool {
+        self.validate_fields_for(kind, level).is_ok()
+    }
+
     /// Rejects fields that apply only to another kind of set.
     fn validate_fields_for(&self, set_kind: SetKind, level: Level) -> Result<(), PlacementError> {
         let may_have_home = level >= UNLIMITED_LEVEL && set_kind == SetKind::Backup;
@@ -250,11 +255,6 @@ fn serves_only_covered_sites(serves: &[SiteName], covers: &[SiteName]) -> bool {
     serves.iter().all(|site| covers.contains(site))
 }
 
-/// A set's name without its digits, which often are a year.
-fn strip_digits(name: &SetName) -> String {
-    name.as_str().chars().filter(|letter| !letter.is_ascii_digit()).collect()
-}
-
 impl SetRecord {
     /// Applies an operator's placement to a record that was made from the entitlement. `autonomy_s`
     /// is the set's autonomy in the entitlement.
@@ -306,35 +306,6 @@ impl Ledger {
     #[must_use]
     pub fn placement(&self, set: &SetName) -> Option<&(OperatorOverride, Placement)> {
         self.placements.get(set)
-    }
-
-    /// Finds renewed sets that may be missing a placement. Returns pairs `(old, new)`, where `old`
-    /// has a placement, and `new` replaces it but has none.
-    ///
-    /// A set replaces another one if their names differ only in digits, such as `main-2026` and
-    /// `main-2027`, and it starts later. Sets that started more than `days` before `today` are left
-    /// out, because operators have had time to place them.
-    #[must_use]
-    pub fn unplaced_successors(&self, today: Date, days: u64) -> Vec<(&SetName, &SetName)> {
-        let sets = self.entitlement.iter().flat_map(|installed| &installed.entitlement.sets);
-        let sets: Vec<&LicenseSet> = sets.collect();
-        let is_recent = |set: &LicenseSet| {
-            today.days_since_epoch().saturating_sub(set.starts.days_since_epoch()) <= days
-        };
-        let unplaced = sets.iter().filter(|set| {
-            is_recent(set) && self.placement(&set.name).is_none() && self.burst_limit(set).is_none()
-        });
-        let pairs = unplaced.filter_map(|new| {
-            let replaces = |old_name: &&SetName| {
-                // The old set may be gone from the entitlement.
-                let old = sets.iter().find(|set| set.name == **old_name);
-                strip_digits(old_name) == strip_digits(&new.name)
-                    && old.is_none_or(|old| old.starts < new.starts)
-            };
-            // The names are in order, so the last one is the newest.
-            Some((self.placements.keys().rfind(replaces)?, &new.name))
-        });
-        pairs.collect()
     }
 
     /// The number of a set's newest placement; 0 if only the entitlement applies.
@@ -416,48 +387,5 @@ impl Ledger {
             .filter_map(|id| self.allocations.get(id))
             .map(|allocation| allocation.units.get())
             .fold(0, u64::saturating_add)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::command::Command;
-    use crate::testing::fixture::*;
-
-    #[test]
-    fn a_renewed_set_without_the_placement_of_its_predecessor_is_listed() {
-        let old = || production_set("main-2026", &[("cpa", 10)]);
-        let new = || LicenseSet {
-            starts: date("2027-01-01"),
-            ..production_set("main-2027", &[("cpa", 10)])
-        };
-        let mut ledger = bootstrapped_ledger(&[(1, "east")], vec![old()]);
-        let at_east = Some(HomeSetting::At("east".parse().unwrap()));
-        let placement = Placement { home: at_east, ..Placement::default() };
-        let place = |set: &str, placement: &Placement| Command::Place {
-            set: set.parse().unwrap(),
-            after: 0,
-            placement: placement.clone(),
-        };
-        apply_ok(&mut ledger, &place("main-2026", &placement));
-        let successors = |ledger: &Ledger, today: &str| {
-            let pairs = ledger.unplaced_successors(date(today), 30);
-            pairs.iter().map(|(old, new)| format!("{old} {new}")).collect::<Vec<_>>()
-        };
-        assert!(successors(&ledger, "2026-12-01").is_empty());
-        for (serial, sets) in [(2, vec![old(), new()]), (3, vec![new()])] {
-            ledger.apply(&install(serial, sets));
-            assert_eq!(
-                successors(&ledger, "2026-12-01"),
-                ["main-2026 main-2027"],
-                "serial {serial}"
-            );
-        }
-        assert!(successors(&ledger, "2027-02-01").is_empty(), "operators have had a month");
-        let (_, carried) = ledger.placement(&"main-2026".parse().unwrap()).unwrap().clone();
-        assert_eq!(carried, placement, "the placement stays although its set is gone");
-        apply_ok(&mut ledger, &place("main-2027", &carried));
-        assert!(successors(&ledger, "2026-12-01").is_empty());
     }
 }

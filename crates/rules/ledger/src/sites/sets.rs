@@ -23,8 +23,8 @@ use crate::event::EventKind;
 use crate::id::{NodeId, PoolId, SetName, SiteName};
 use crate::shortfall::shortfalls;
 use crate::{
-    AwayPolicy, Ledger, Level, Placement, PoolSpec, SiteHealthRecord, UNLIMITED_AUTONOMY_MS,
-    UnlimitedSet,
+    AwayPolicy, Ledger, Level, Placement, PoolSpec, SiteHealthRecord, TERMS_LEVEL,
+    UNLIMITED_AUTONOMY_MS, UnlimitedSet,
 };
 
 /// From this format level on, an expiry is announced only if no other set replaces the units.
@@ -281,6 +281,15 @@ impl SetRecord {
         self.kind == SetKind::Backup && self.is_unlimited()
     }
 
+    /// Whether these are unlimited production units that belong at their home, which is up and not drained.
+    #[must_use]
+    pub fn stays_at_home(&self) -> bool {
+        self.kind == SetKind::Production
+            && self.is_unlimited()
+            && self.is_home_up
+            && self.away != AwayPolicy::Idle
+    }
+
     /// Whether this is a backup set that covers `site`.
     #[must_use]
     pub fn is_backup_for(&self, site: &SiteName) -> bool {
@@ -347,6 +356,11 @@ impl Ledger {
             return Err(CommandRefusal::Entitlement { reason });
         }
         self.set_pools(&entitlement)?;
+        if self.level >= TERMS_LEVEL {
+            self.carry_placements_over(&entitlement.sets);
+            // A burst set may have got a limit. The pools exist now, so this is not refused.
+            self.set_pools(&entitlement)?;
+        }
         for set in &entitlement.sets {
             self.rebuild_set_record(set);
         }
@@ -387,8 +401,7 @@ impl Ledger {
                 .iter()
                 .any(|threshold| left <= *threshold && *threshold < left_before)
         };
-        let installed = self.entitlement.as_ref();
-        let sets = installed.map_or(&[][..], |installed| &installed.entitlement.sets);
+        let sets = self.entitled_sets();
         // If other sets replace the units, nothing ends for engines, so no warning is needed.
         // Format level 1 (the oldest version of the ledger's rules) always warns.
         let upcoming_shortfalls = (self.level >= SHORTFALL_WARNINGS_LEVEL)

@@ -26,3 +26,4 @@ mod revocations;
 mod sign_ins;
 mod tenant_usage;
 mod tenants;
+mod terms;

@@ -61,6 +61,7 @@ fn each_format_level_keeps_its_bytes_and_the_result_of_its_log() {
     assert_matches_golden(2, &history_of_level_2());
     assert_matches_golden(3, &history_of_level_3());
     assert_matches_golden(4, &history_of_level_4());
+    assert_matches_golden(5, &history_of_level_5());
 }
 
 fn assert_matches_golden(level: u32, commands: &[Command]) {
@@ -393,6 +394,36 @@ fn bootstrap_commands(nodes: [(NodeId, &str); 3]) -> Vec<Command> {
         Command::RecordMemberChange { node: NodeId(1), change },
         Command::install_entitlement(entitlement().sign(&key)),
         Command::SetDay { day: "2026-11-25".parse().unwrap() },
+    ]);
+    commands
+}
+
+/// A placed set is renewed. Its next term gets the placement, and the holder's view names its process.
+fn history_of_level_5() -> Vec<Command> {
+    let mut commands =
+        bootstrap_commands([(HOLDER, "east"), (NodeId(2), "west"), (NodeId(3), "west")]);
+    for node in [1, 2, 3].map(NodeId) {
+        let announcement = Announcement { level: Level(5), process: process(8), ..announcement() };
+        commands.push(Command::Announce { node, announcement });
+    }
+    let raise = |from| Command::RaiseLevel { from: Level(from), to: Level(from + 1) };
+    commands.extend([1, 2, 3, 4].map(raise));
+    let placement = Placement {
+        home: Some(HomeSetting::At("east".parse().unwrap())),
+        autonomy_ms: Some(UNLIMITED_AUTONOMY_MS),
+        ..Placement::default()
+    };
+    let mut renewal = Entitlement { serial: 2, ..entitlement() };
+    renewal.sets.push(LicenseSet {
+        name: "all-2028-01-01".parse().unwrap(),
+        starts: "2028-01-01".parse().unwrap(),
+        contract_end: "2028-12-31".parse().unwrap(),
+        ..renewal.sets[0].clone()
+    });
+    commands.extend([
+        by_operator(Command::Place { set: "all".parse().unwrap(), after: 0, placement }),
+        open(HOLDER, 8, 0, None),
+        Command::install_entitlement(renewal.sign(&SigningKey::from_bytes(&[7; 32]))),
     ]);
     commands
 }

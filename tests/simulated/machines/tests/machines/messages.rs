@@ -182,7 +182,8 @@ fn full_report() -> GrantorReport {
         running: 6,
         denied: by_feature(7),
         unserved_callers: by_feature(8),
-        // The released bytes lack these two fields.
+        // The released bytes lack these three fields.
+        is_record_outlived: false,
         held_back: [].into(),
         guest_checkouts: [].into(),
         overrun_ms: [(PoolId(1), 9)].into(),

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use leasehold_analysis::loss::{ReportsByNode, unreplaced_units_by_site};
+use leasehold_analysis::loss::{ReportsByNode, VoterHealth, unreplaced_units_by_site};
 use leasehold_grantor::message::EngineUsage;
 use leasehold_ledger::NodeView;
 use leasehold_ledger::command::{AllocationAction, Command, Heartbeat};
@@ -98,7 +98,11 @@ fn frequent_questions_about_allocations_cost_the_same_however_many_calls_have_mo
         })
     };
     let analysis = ratio_of(|cluster| {
-        let units = unreplaced_units_by_site(&cluster.replica.ledger, &ReportsByNode::new());
+        let units = unreplaced_units_by_site(
+            &cluster.replica.ledger,
+            &VoterHealth::default(),
+            &ReportsByNode::new(),
+        );
         assert!(!units.is_empty());
     });
     let search = ratio_of(|cluster| {

@@ -13,9 +13,9 @@ use anyhow::Result;
 use leasehold_results::{LayerResults, MutationResult};
 use leasehold_sim::crowd::{self, CrowdSize};
 use leasehold_sim::{
-    MAX_SEEDS, Mutation, SeedProgressFn, SeedsSummary, digest, measure_detection, missing_kinds,
-    results, run_many, run_metering_many, run_tenants_many, run_traced, run_two_sites_many,
-    service, unknown_kinds, vendor, witness,
+    MAX_SEEDS, Mutation, SeedProgressFn, SeedsSummary, digest, life, measure_detection,
+    missing_kinds, results, run_many, run_metering_many, run_tenants_many, run_traced,
+    run_two_sites_many, service, unknown_kinds, vendor, witness,
 };
 
 const USAGE: &str = "usage:
@@ -28,6 +28,7 @@ const USAGE: &str = "usage:
   leasehold-sim --vendor FIRST..END [--minutes N] [--results FILE]
   leasehold-sim --witness FIRST..END [--minutes N] [--results FILE]
   leasehold-sim --service FIRST..END [--minutes N] [--results FILE]
+  leasehold-sim --life FIRST..END [--minutes N] [--results FILE]
   leasehold-sim --digest FIRST..END
   leasehold-sim --crowd [FEATURES CALLS]
 With --minutes, no further seed begins after that time.
@@ -184,7 +185,14 @@ struct SimLayer {
     requires_all_kinds: bool,
 }
 
-static LAYERS: [SimLayer; 7] = [
+static LAYERS: [SimLayer; 8] = [
+    SimLayer {
+        option: "--life",
+        name: "life",
+        run: life::run_many,
+        results: results::life,
+        requires_all_kinds: false,
+    },
     SimLayer {
         option: "--two-sites",
         name: "two-sites",

@@ -137,7 +137,7 @@ impl SimWorld {
         let mut calls = self.tenants.calls.values();
         if state.operation_in_flight.is_some()
             || !calls.any(|call| call.exceptions.unreported_in.is_some())
-            || self.is_paused(process)
+            || self.ready_since(state.machine).is_none()
             || state.grantor.next_wake() <= self.clock_of(process).steady
         {
             return;

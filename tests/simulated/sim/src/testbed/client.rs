@@ -38,7 +38,12 @@ pub(crate) struct SdkClient {
 impl SdkClient {
     pub(crate) fn new(engine: EngineIndex, first_request_id: u128) -> Self {
         let is_near: Vec<bool> = (0..NODES).map(|node| node == engine % NODES).collect();
-        let router = Router::new(&is_near, SDK_TIMEOUTS.call_ms, engine as u64);
+        Self::near(engine, &is_near, first_request_id)
+    }
+
+    /// `is_near` says for each node whether it is at the engine's site.
+    pub(crate) fn near(engine: EngineIndex, is_near: &[bool], first_request_id: u128) -> Self {
+        let router = Router::new(is_near, SDK_TIMEOUTS.call_ms, engine as u64);
         let machine = ClientMachine::new(SDK_TIMEOUTS, router, first_request_id);
         Self { engine, machine, next_report_ms: 0, failed_reports: 0 }
     }
@@ -46,7 +51,7 @@ impl SdkClient {
     fn report_failures<Timer>(&mut self, cluster: &mut Testbed<Timer>) {
         let Some(report) = self.machine.failure_report(cluster.now_ms) else { return };
         self.next_report_ms = cluster.now_ms + REPORT_INTERVAL_MS;
-        let node = (report.node + self.failed_reports) % NODES;
+        let node = (report.node + self.failed_reports) % cluster.machines.len();
         if cluster.report_failures(self.engine, node, &report) {
             self.machine.on_failures_reported(&report);
             self.failed_reports = 0;

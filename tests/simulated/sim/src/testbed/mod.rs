@@ -1,4 +1,4 @@
-//! A [`MemoryCluster`] of three nodes, for simulations whose engines speak the gRPC API.
+//! A [`MemoryCluster`] for simulations whose engines speak the gRPC API.
 //!
 //! A simulation (`crowd`, `service`, `witness`, a scene) makes the calls and injects the faults. It
 //! calls [`Testbed::next_event`] in a loop.
@@ -43,6 +43,7 @@ use crate::mutation::Mutation;
 
 pub(crate) use service::{CompletedRpc, engine_address};
 
+/// The size of most clusters.
 pub(crate) const NODES: usize = 3;
 /// The SDK's default deadlines.
 pub(crate) const SDK_TIMEOUTS: MachineTimeouts =
@@ -70,7 +71,7 @@ pub(crate) struct TestbedDriver<Timer> {
     pub(crate) violations: Vec<String>,
     /// The clock of the replica and the allocator. It has no drift.
     leader_clock: LocalClock,
-    clocks: [LocalClock; NODES],
+    clocks: Vec<LocalClock>,
     engines: BTreeMap<EngineIndex, HostedClient<Timer>>,
     news: VecDeque<(EngineIndex, CheckoutKey, CallNews)>,
     last_leader: NodeIndex,
@@ -120,11 +121,12 @@ enum TestbedEvent<Timer> {
 
 impl<Timer> Testbed<Timer> {
     /// Starts a node for each site and clock. The last one leads.
-    pub(crate) fn new(
+    pub(crate) fn new<'a>(
         clock: LocalClock,
-        machines: [(&str, LocalClock); NODES],
+        machines: impl IntoIterator<Item = (&'a str, LocalClock)>,
         sets: Vec<LicenseSet>,
     ) -> Self {
+        let (sites, clocks): (Vec<&str>, Vec<LocalClock>) = machines.into_iter().unzip();
         let driver = TestbedDriver {
             cut_links: BTreeSet::new(),
             engine_without_renewals: None,
@@ -133,11 +135,11 @@ impl<Timer> Testbed<Timer> {
             traffic: ClusterTraffic::default(),
             violations: Vec::new(),
             leader_clock: clock,
-            clocks: machines.clone().map(|(_, clock)| clock),
+            clocks,
             renewals: BTreeMap::new(),
             engines: BTreeMap::new(),
             news: VecDeque::new(),
-            last_leader: NODES - 1,
+            last_leader: sites.len() - 1,
             tickets: BTreeMap::new(),
             last_ticket: 0,
             partial_responses: BTreeMap::new(),
@@ -146,7 +148,7 @@ impl<Timer> Testbed<Timer> {
             last_event_number: 0,
         };
         let mut testbed = Self::bootstrap(driver, 1_000, DELAYS);
-        for ((site, _), id) in machines.into_iter().zip(1..) {
+        for (site, id) in sites.into_iter().zip(1..) {
             testbed.add_node(node_name(NodeId(id)), site);
         }
         testbed.install(sets);
@@ -194,6 +196,11 @@ impl<Timer> Testbed<Timer> {
         let policy = Policy { tenants: tenants.collect() };
         let after = self.replica.ledger.policy().revision();
         self.propose(vec![Command::Tenants(TenantCommand::SetPolicy { after, policy })]);
+    }
+
+    pub(crate) fn step_wall_clocks(&mut self, by_ms: i64) {
+        let clocks = self.driver.clocks.iter_mut().chain([&mut self.driver.leader_clock]);
+        clocks.for_each(|clock| clock.step_wall(by_ms));
     }
 
     pub(crate) fn set_timer(&mut self, after_ms: u64, timer: Timer) {

@@ -93,6 +93,7 @@ impl<Timer> Testbed<Timer> {
     }
 
     fn has_quorum(&self) -> bool {
-        self.machines.iter().filter(|machine| machine.is_connected()).count() > NODES / 2
+        self.machines.iter().filter(|machine| machine.is_connected()).count()
+            > self.machines.len() / 2
     }
 }

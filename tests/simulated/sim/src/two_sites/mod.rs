@@ -141,7 +141,8 @@ impl SimWorld {
             self.two_sites.activating.insert(process);
         }
         let record = self.mutated_loaded_record(record);
-        self.processes[process].grantor.load_record(record);
+        let state = &mut self.processes[process];
+        state.grantor.load_record(record, state.id);
     }
 
     /// A crash during the write leaves the old record or the new one.

@@ -9,6 +9,8 @@ pub enum Release {
     FirstEngine,
     /// 0.2.0, which has no backups, tenants or proof of the vendor.
     Second,
+    /// 0.4.0, in which a renewed set gets no placement.
+    Fourth,
     Newest,
 }
 
@@ -23,6 +25,7 @@ impl Release {
         let arguments: &[&str] = match self {
             Self::FirstEngine => &["--engine", "1-609a143"],
             Self::Second => &["2-65360e49"],
+            Self::Fourth => &["4-a60c90c1"],
             Self::Newest => &[],
         };
         let script =

@@ -57,7 +57,7 @@ use crate::wait::sleep_for;
 pub use failover::FailoverMeasurement;
 pub use fault::{DependencyFault, ResolverFault, ServerFault, SocketFault, WriteFault};
 pub use latency::FailoverLatency;
-pub use sandbox::{rerun_in_own_namespaces, unshare_self_command};
+pub use sandbox::{rerun_in_own_namespaces, rerun_in_own_namespaces_with, unshare_self_command};
 
 /// The node ids of a cluster with [`ClusterDependencies`]. Its members don't change.
 pub const NODES: [u64; 3] = [1, 2, 3];

@@ -30,8 +30,17 @@ const LOOP_DEVICES: u32 = 256;
 /// # Panics
 /// If the test fails there, or this process can't make a sandbox.
 #[must_use]
-#[expect(clippy::print_stdout, reason = "this is the output of a test")]
 pub fn rerun_in_own_namespaces(name: &str) -> bool {
+    rerun_in_own_namespaces_with(name, &[])
+}
+
+/// Like [`rerun_in_own_namespaces`], with more environment variables in the sandbox.
+///
+/// # Panics
+/// If the test fails there, or this process can't make a sandbox.
+#[must_use]
+#[expect(clippy::print_stdout, reason = "this is the output of a test")]
+pub fn rerun_in_own_namespaces_with(name: &str, variables: &[(&str, String)]) -> bool {
     if std::env::var_os(PARENT_NAMESPACES_VAR).is_some() {
         return true;
     }
@@ -41,7 +50,9 @@ pub fn rerun_in_own_namespaces(name: &str) -> bool {
     );
     run_command("unshare --mount --net ip link set lo up").expect("this test needs namespaces");
     let mut command = unshare_self_command().expect("the path of this program");
-    command.args(["--exact", name, "--include-ignored", "--nocapture"]);
+    command
+        .args(["--exact", name, "--include-ignored", "--nocapture"])
+        .envs(variables.iter().cloned());
     let output = command.output().expect("unshare can be run");
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     println!("{printed}");

@@ -49,6 +49,7 @@ use tokio::task::{JoinSet, yield_now};
 
 use crate::actors::node_context::NodeContext;
 use crate::actors::{now, wake_at};
+use crate::dependencies::Dependency;
 use crate::removal_signal::Removal;
 
 pub use handle::{
@@ -127,8 +128,9 @@ impl GrantorTask {
         context: NodeContext,
     ) -> Self {
         let mut grantor = Grantor::new(identity.config.clone());
+        context.observations.dependencies.add(Dependency::Autonomy, &identity.record_disk.health);
         if let Some(record) = identity.record_disk.found.take() {
-            grantor.load_record(record);
+            grantor.load_record(record, identity.process);
         }
         if let Some(longest_ttl_ms) = identity.lost_checkout_ttl_ms {
             grantor.on_restored(now(&clock), longest_ttl_ms);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use leasehold_grantor::AutonomyRecord;
+use leasehold_host::DependencyHealth;
 use leasehold_storage::{AutonomyStore, DataDirectory};
 use tokio::task::spawn_blocking;
 
@@ -15,6 +16,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub struct RecordDisk {
     /// What the previous process has left.
     pub found: Option<AutonomyRecord>,
+    pub health: DependencyHealth,
     /// Completes when the record is durable.
     pub save: Arc<dyn Fn(AutonomyRecord) -> BoxFuture<'static, ()> + Send + Sync>,
 }
@@ -22,7 +24,11 @@ pub struct RecordDisk {
 /// A disk that keeps nothing. That is safe, because the record is a lower bound.
 impl Default for RecordDisk {
     fn default() -> Self {
-        Self { found: None, save: Arc::new(|_| Box::pin(async {})) }
+        Self {
+            found: None,
+            health: DependencyHealth::default(),
+            save: Arc::new(|_| Box::pin(async {})),
+        }
     }
 }
 
@@ -43,9 +49,13 @@ impl RecordDisk {
                 store.erase().map(|()| None)?
             }
         };
+        let health = DependencyHealth::default();
         Ok(Self {
             found,
-            save: Arc::new(move |record| Box::pin(save_with_retries(store.clone(), record))),
+            health: health.clone(),
+            save: Arc::new(move |record| {
+                Box::pin(save_with_retries(store.clone(), health.clone(), record))
+            }),
         })
     }
 }
@@ -55,20 +65,18 @@ fn load(store: &AutonomyStore) -> io::Result<Option<AutonomyRecord>> {
 }
 
 /// A full disk must not end the only node that serves. Meanwhile the grantor gives no units away.
-async fn save_with_retries(store: AutonomyStore, record: AutonomyRecord) {
+async fn save_with_retries(store: AutonomyStore, health: DependencyHealth, record: AutonomyRecord) {
     let record = Arc::new(record);
     let save = move || {
         let mut bytes = Vec::new();
         leasehold_codec::encode_into(&mut bytes, &*record).map_err(io::Error::other)?;
         store.save(&bytes)
     };
-    let mut has_failed = false;
     while let Err(error) =
         spawn_blocking(save.clone()).await.unwrap_or_else(|error| Err(error.into()))
     {
-        if !std::mem::replace(&mut has_failed, true) {
-            tracing::error!(%error, "this node can't write the file `autonomy`, and keeps trying: check the disk");
-        }
+        health.set_failure(Some(error.to_string()));
         tokio::time::sleep(RETRY_DELAY).await;
     }
+    health.set_failure(None);
 }

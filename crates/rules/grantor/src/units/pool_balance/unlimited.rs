@@ -92,6 +92,10 @@ impl PoolBalances {
         }
     }
 
+    pub(crate) fn mark_free_as_unclaimed(&mut self) {
+        self.pools.values_mut().for_each(|balance| balance.unclaimed += balance.free());
+    }
+
     pub(crate) fn free_unclaimed(&mut self) {
         self.pools.values_mut().for_each(|balance| balance.unclaimed = 0);
     }

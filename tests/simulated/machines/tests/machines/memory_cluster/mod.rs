@@ -225,7 +225,7 @@ impl<Driver: ClusterDriver> MemoryCluster<Driver> {
             machine.disk.clone()
         {
             self.at_machine(index, |grantor, now| {
-                grantor.load_record(record);
+                grantor.load_record(record, process);
                 grantor.on_catalog(now, catalog);
                 grantor.on_view(now, &view);
             });

@@ -185,6 +185,9 @@ impl ScenarioWorld {
             }
         }
         self.run_for(STOP_STEP_MS);
+        let waits =
+            names.iter().map(|name| self.ledger().wait_before_stop_ms(self.machine(name).id));
+        self.run_for(waits.max().unwrap_or(0));
         let commands: Vec<_> =
             names.iter().map(|name| self.at_node(name, Grantor::retire)).collect();
         self.run_for(STOP_STEP_MS);

@@ -2,11 +2,14 @@
 //! `spare`. Each node has a network namespace. All engines share one address, so they reach the other site's nodes
 //! through proxies, which are cut with the link.
 
+use std::net::SocketAddr;
+use std::time::Duration;
+
 use leasehold_client::ClientConfig;
 use leasehold_clock::Clock;
 use leasehold_cluster_tests::{
-    Cluster, ClusterSettings, NetworkMode, enroll, leasehold_program, run_admin, vendor_key,
-    wait_until,
+    Cluster, ClusterSettings, NetworkMode, enroll, leasehold_program, run_admin, run_command,
+    vendor_key, wait_until,
 };
 use leasehold_ledger::time::Timings;
 use leasehold_local_cluster::license_node::LicenseNode;
@@ -34,7 +37,7 @@ pub(super) struct TwoSites {
     pub(super) cluster: Cluster,
     pub(super) layout: Layout,
     pub(super) timings: Timings,
-    license_node: LicenseNode,
+    pub(super) license_node: LicenseNode,
     engine_link: ProxyMesh,
 }
 
@@ -46,22 +49,55 @@ impl Layout {
 
 impl TwoSites {
     pub(super) async fn start(layout: Layout, timings: Timings) -> Self {
+        let cluster = Self::prepare(layout, timings, NetworkMode::Namespaces);
+        Self::form(cluster, layout, timings, Cluster::hub_address(7500)).await
+    }
+
+    /// Proxies connect the nodes instead of namespaces, because only they can delay.
+    pub(super) async fn start_apart(
+        layout: Layout,
+        timings: Timings,
+        round_trip: Duration,
+    ) -> Self {
+        run_command("ip link set lo up").unwrap();
+        let cluster = Self::prepare(layout, timings, NetworkMode::Mesh);
+        let sites = Self::form(cluster, layout, timings, free_address().unwrap()).await;
+        for node in layout.nodes() {
+            sites.engine_link.set_round_trip(ENGINES, node, round_trip);
+        }
+        for &east in layout.east {
+            layout
+                .west
+                .iter()
+                .for_each(|west| sites.cluster.mesh().set_round_trip(east, *west, round_trip));
+        }
+        sites
+    }
+
+    pub(super) fn prepare(layout: Layout, timings: Timings, network_mode: NetworkMode) -> Cluster {
         let max_node_id = layout.nodes().len() as u64;
-        let network_mode = NetworkMode::Namespaces;
         let standard = ClusterSettings::standard();
         let mut cluster =
             Cluster::prepare(ClusterSettings { timings, network_mode, max_node_id, ..standard });
         layout.east.iter().for_each(|node| cluster.set_site(*node, "east"));
         layout.west.iter().for_each(|node| cluster.set_site(*node, "west"));
+        cluster
+    }
+
+    pub(super) async fn form(
+        mut cluster: Cluster,
+        layout: Layout,
+        timings: Timings,
+        vendor: SocketAddr,
+    ) -> Self {
         let sets = vec![
             production_set("production", None, [UNITS, PRODUCTION_MARKER]).unwrap(),
             backup_set("spare", &["east"], [UNITS, SPARE_MARKER]).unwrap(),
         ];
-        cluster.form_with_sets(max_node_id, sets.clone()).await;
+        cluster.form_with_sets(layout.nodes().len() as u64, sets.clone()).await;
 
         let directory = cluster.path("license-node");
-        let mut license_node =
-            LicenseNode::new(Cluster::hub_address(7500), &leasehold_program(), directory).unwrap();
+        let mut license_node = LicenseNode::new(vendor, &leasehold_program(), directory).unwrap();
         license_node.set_up(Some(&vendor_key())).unwrap();
         license_node.order_sets("first", &sets).unwrap();
         license_node.start(&[]).await.unwrap();
@@ -100,16 +136,19 @@ impl TwoSites {
             let is_armed = status.leader.is_some()
                 && spare.all(|pool| pool.state() == v1::SetState::Standby)
                 && units_at(&self.layout.nodes())
-                    == 2 * UNITS.1 + PRODUCTION_MARKER.1 + SPARE_MARKER.1
+                    >= 2 * UNITS.1 + PRODUCTION_MARKER.1 + SPARE_MARKER.1
                 && units_at(self.layout.west) >= UNITS.1 + SPARE_MARKER.1;
             if !is_armed {
-                // Each poll costs a TLS handshake, and many clusters run side by side.
-                tokio::time::sleep(std::time::Duration::from_millis(self.timings.heartbeat_ms))
-                    .await;
+                self.pause_polling().await;
             }
             is_armed.then_some(())
         })
         .await;
+    }
+
+    /// Each poll costs a TLS handshake, and many clusters run side by side.
+    pub(super) async fn pause_polling(&self) {
+        tokio::time::sleep(Duration::from_millis(self.timings.heartbeat_ms)).await;
     }
 
     /// Kills these nodes, and drops all packets to and from their machines.
@@ -164,11 +203,11 @@ impl TwoSites {
 
     async fn engine_config(&mut self, site: &str) -> ClientConfig {
         let nodes = self.layout.nodes();
-        let mut config = self.cluster.engine_config(&nodes, site);
+        let mut config = self.cluster.engine_config_for_party(ENGINES, &nodes, site).await;
         for (endpoint, node) in config.endpoints.iter_mut().zip(nodes) {
             if endpoint.site != site {
                 let proxy = free_address().unwrap();
-                let target = self.cluster.layout(node).ports.engines;
+                let target = endpoint.address.parse().unwrap();
                 self.engine_link.start_proxy_between(ENGINES, node, proxy, target).await.unwrap();
                 endpoint.address = proxy.to_string();
             }

@@ -38,12 +38,14 @@ pub(super) struct Load {
     timings: Timings,
     sites: Vec<(&'static str, EngineGroup)>,
     markers: EngineGroup,
+    configs: [ClientConfig; 2],
 }
 
 impl Load {
     /// Returns when all phone lines are busy. `configs` are those of east and west.
     pub(super) async fn start(timings: Timings, configs: &[ClientConfig; 2]) -> Self {
-        let mut load = Self { timings, sites: Vec::new(), markers: EngineGroup::new() };
+        let markers = EngineGroup::new();
+        let mut load = Self { timings, sites: Vec::new(), markers, configs: configs.clone() };
         for ((site, count, long_calls), config) in ENGINES.into_iter().zip(configs) {
             let mut engines = EngineGroup::for_tenant("acme").with_usage();
             engines.add(count, config, long_calls);
@@ -51,11 +53,20 @@ impl Load {
             let lines = count * (LONG_CALLS.concurrent_calls + SHORT_CALLS.concurrent_calls);
             wait_for_running_calls(engines.use_log(), lines, TIMEOUT).await;
             load.sites.push((site, engines));
+        }
+        load.restart_markers().await;
+        load
+    }
+
+    /// Counts the markers from now on. At the end of a term, its calls continue beside those of the next one.
+    pub(super) async fn restart_markers(&mut self) {
+        self.markers.stop().await;
+        self.markers = EngineGroup::new();
+        for config in &self.configs {
             for features in MARKER_CALLS {
-                load.markers.add_without_redialing(config, CallPattern { features, ..SHORT_CALLS });
+                self.markers.add_without_redialing(config, CallPattern { features, ..SHORT_CALLS });
             }
         }
-        load
     }
 
     /// Prints how long after `fault_ms` the engines of each site were last refused, and then served.
@@ -79,8 +90,10 @@ impl Load {
             .await;
             let gap_s = Duration::from_millis(gap_ms).as_secs_f64();
             let wait = engines.waits().take_sorted().pop().unwrap_or_default();
+            let denied =
+                engines.errors().all().iter().filter(|(at_ms, _)| *at_ms >= fault_ms).count();
             println!(
-                "{step}: {site} is served after {gap_s:.1}s; the slowest grant took {wait:.1?}"
+                "{step}: {site} is served after {gap_s:.1}s, with {denied} denials; the slowest grant took {wait:.1?}"
             );
             assert!(gap_ms <= limit_ms, "{step}: {site} is served too late");
         }

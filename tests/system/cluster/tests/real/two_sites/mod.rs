@@ -1,7 +1,9 @@
 //! Two data centers fail over without an operator, while a capped tenant uses 90 % of the licenses. The engines of
 //! both sites survive each fault. `make slow T=two-sites` runs all layouts with the default timings.
 
+mod fast_failover;
 mod fixture;
+mod life;
 mod load;
 
 use std::time::Duration;
@@ -11,6 +13,7 @@ use leasehold_cluster_tests::surroundings::rerun_in_own_namespaces;
 use leasehold_cluster_tests::{ClusterSettings, EngineGroup, run_command, wait_until};
 use leasehold_ledger::time::Timings;
 
+use self::fast_failover::{measure_failover, start_distant, start_fast};
 use self::fixture::{Layout, TwoSites};
 use self::load::{Load, UNITS};
 use crate::recovery::run_line;
@@ -64,6 +67,20 @@ scenes! {
     west_of_1_and_1_takes_over: take_over(ONE_AND_ONE);
     west_of_2_and_2_takes_over: take_over(TWO_AND_TWO);
     a_copied_or_restored_directory_never_resumes: start_from_copy(ONE_AND_ONE);
+}
+
+scenes! {
+    #[ignore = "takes a minute: make slow T=two-sites"]
+    start_fast:
+    east_of_1_and_1_dies_with_fast_timings: measure_failover(ONE_AND_ONE);
+    east_of_2_and_2_dies_with_fast_timings: measure_failover(TWO_AND_TWO);
+}
+
+scenes! {
+    #[ignore = "takes a minute: make slow T=two-sites"]
+    start_distant:
+    east_of_1_and_1_dies_20_ms_away: measure_failover(ONE_AND_ONE);
+    east_of_2_and_2_dies_20_ms_away: measure_failover(TWO_AND_TWO);
 }
 
 async fn start_standard(layout: Layout) -> TwoSites {

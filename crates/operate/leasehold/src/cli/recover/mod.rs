@@ -1,7 +1,10 @@
 //! `leasehold recover`: lets the survivors of a lost quorum continue as a cluster of their own.
 //!
 //! The command finds the survivors, prints the plan and what the operator vouches for, and runs the
-//! coordinator of `leasehold_server::recovery` once that is confirmed.
+//! coordinator of `leasehold_server::recovery` once that is confirmed. With `--gone`, it also frees the lost
+//! nodes' units, so that one command prepares their replacement, with or without a quorum.
+
+mod lost_nodes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,17 +20,19 @@ use serde::Serialize;
 use tokio::sync::Mutex;
 use tonic::Status;
 
+use self::lost_nodes::{GONE_STATEMENT, Informant};
 use super::admin::AdminOptions;
+use super::node::NodeArgument;
 use super::print::print_notice;
 use super::serve::parse_checkout_lifetime;
 use super::{AdminTarget, Exit, Failure, Output, status};
 
 #[derive(Debug, Args)]
 pub(super) struct RecoverOptions {
-    /// The ids of all members that are lost or cut off, separated by commas. They are removed for
+    /// The names or ids of all members that are lost or cut off, separated by commas. They are removed for
     /// good.
     #[arg(long, value_name = "NODE,..", value_delimiter = ',', required = true)]
-    lost: Vec<u64>,
+    lost: Vec<NodeArgument>,
     /// Shows the mode, what you would vouch for and the wait, and changes nothing.
     #[arg(long)]
     dry_run: bool,
@@ -38,9 +43,10 @@ pub(super) struct RecoverOptions {
     /// voters survive, or if a survivor's disk was set back to an earlier state.
     #[arg(long)]
     rebuild: bool,
-    /// Confirms that the data directories of the lost nodes will never run again. A rebuild needs
-    /// this if a set has an unlimited autonomy.
-    #[arg(long, requires = "rebuild")]
+    /// Confirms that the lost machines are off, and that their data directories will never run again.
+    /// This frees their units, and also works if the others have a quorum. A rebuild needs it if a
+    /// set has an unlimited autonomy.
+    #[arg(long)]
     gone: bool,
     #[command(flatten)]
     longest_checkout: LongestCheckout,
@@ -69,7 +75,7 @@ impl LongestCheckout {
 #[derive(Debug, Serialize)]
 struct RecoveryOutput {
     cluster: String,
-    /// `takeover` or `rebuild`.
+    /// `takeover`, `rebuild`, or `removal` if the survivors have a quorum.
     mode: &'static str,
     survivors: BTreeSet<NodeId>,
     lost: BTreeSet<NodeId>,
@@ -82,6 +88,8 @@ struct RecoveryOutput {
     /// The lost nodes that keep units with an unlimited autonomy beyond `wait_ms`.
     lost_holders: BTreeSet<NodeId>,
     done: bool,
+    #[serde(skip)]
+    names: BTreeMap<NodeId, String>,
 }
 
 /// The survivors' admin ports.
@@ -95,22 +103,51 @@ struct AdminLink {
 }
 
 pub(super) async fn run(options: RecoverOptions, output: Output) -> Result<(), Failure> {
+    let ids = options.lost.iter().map(NodeArgument::id).collect::<Option<BTreeSet<_>>>();
+    let (lost, informant) = match ids {
+        Some(ids) if !options.gone => (ids, None),
+        Some(_) | None => {
+            let informant = Informant::find(&options).await?;
+            (informant.resolve(&options.lost)?, Some(informant))
+        }
+    };
     let request = RecoveryRequest {
-        lost: options.lost.iter().copied().map(NodeId).collect(),
+        lost,
         longest_checkout_ms: options.longest_checkout.ms(),
         wants_rebuild: options.rebuild,
     };
-    let link = find_nodes(&options, &request).await?;
-    let survivors: BTreeSet<NodeId> = link.targets.keys().copied().collect();
-    let plan = inspect_and_plan(&link, &survivors, &request).await.map_err(to_failure)?;
-    if let Some(other) = options.confirm.filter(|confirmed| *confirmed != plan.cluster) {
-        let found = plan.cluster;
-        return Err(Failure::failed(format!(
-            "these nodes belong to cluster {found}, and not to {other}"
-        )));
+    if let Some(informant) = &informant
+        && options.gone
+        && !options.rebuild
+    {
+        informant.require_off(&request.lost).await?;
+        if informant.status.leader.is_some() {
+            return remove(&options, informant, &request.lost, output).await;
+        }
     }
-    let mut result = RecoveryOutput::new(&plan, &survivors, &request);
-    if result.done {
+    recover_quorum(&options, informant.as_ref(), &request, output).await
+}
+
+async fn recover_quorum(
+    options: &RecoverOptions,
+    informant: Option<&Informant>,
+    request: &RecoveryRequest,
+    output: Output,
+) -> Result<(), Failure> {
+    let link = find_nodes(options, request).await?;
+    let survivors: BTreeSet<NodeId> = link.targets.keys().copied().collect();
+    let plan = inspect_and_plan(&link, &survivors, request).await.map_err(to_failure)?;
+    require_cluster(options, plan.cluster)?;
+    let mut result = RecoveryOutput::new(&plan, &survivors, request);
+    let needs_rebuild = plan.mode != RecoveryMode::Takeover;
+    let frees_units = informant.filter(|_| options.gone && !needs_rebuild);
+    if let Some(informant) = informant {
+        result.add_names(informant);
+    }
+    if let Some(informant) = frees_units {
+        result.statement = format!("{TAKEOVER_STATEMENT} {GONE_STATEMENT}\n{TAKEOVER_EFFECT}");
+        result.free_units(informant);
+    } else if result.done {
         return output.print(&result, |_| {
             "The cluster is recovered already: see `leasehold status`.\n".to_owned()
         });
@@ -118,30 +155,82 @@ pub(super) async fn run(options: RecoverOptions, output: Output) -> Result<(), F
     if matches!(plan.step, RecoveryStep::Resume { .. } | RecoveryStep::Wait { .. }) {
         print_notice("this recovery has begun, and is not finished");
     }
-    let needs_rebuild = plan.mode != RecoveryMode::Takeover;
     let is_confirmed = options.confirm.is_some()
         && (options.rebuild || !needs_rebuild)
         && (options.gone || !plan.frees_unlimited);
     if options.dry_run || !is_confirmed {
         let rebuild = if needs_rebuild { "--rebuild " } else { "" };
         let gone = if plan.frees_unlimited { "--gone " } else { "" };
-        let confirmation = format!("{rebuild}{gone}--confirm {}", plan.cluster);
-        output.print(&result, RecoveryOutput::plan_text)?;
-        if !options.dry_run {
-            return Err(require_confirmation(&confirmation));
-        }
-        print_notice(&format!(
-            "nothing was changed. To recover, replace --dry-run by: {confirmation}"
-        ));
-        return Ok(());
+        return show_plan(options, &result, &format!("{rebuild}{gone}"), output);
     }
     print_notice(&format!(
         "the {} is in progress. If it is interrupted, run this command again",
         result.mode
     ));
-    recover(&link, &survivors, &request).await.map_err(to_failure)?;
+    recover(&link, &survivors, request).await.map_err(to_failure)?;
+    if let Some(informant) = frees_units {
+        informant.give_up(&request.lost, options.reason.as_str()).await?;
+    }
     result.done = true;
     output.print(&result, RecoveryOutput::done_text)
+}
+
+/// With a quorum, no node has to restart.
+async fn remove(
+    options: &RecoverOptions,
+    informant: &Informant,
+    lost: &BTreeSet<NodeId>,
+    output: Output,
+) -> Result<(), Failure> {
+    require_cluster(options, informant.cluster())?;
+    let members =
+        informant.status.nodes.iter().filter(|node| node.lease() != v1::LeaseState::Removed);
+    let mut result = RecoveryOutput {
+        cluster: informant.cluster().to_string(),
+        mode: "removal",
+        survivors: members
+            .map(|node| NodeId(node.node_id))
+            .filter(|id| !lost.contains(id))
+            .collect(),
+        lost: lost.clone(),
+        chosen: NodeId(informant.status.leader.unwrap_or_default()),
+        statement: format!("You vouch for this: {GONE_STATEMENT}\n{TAKEOVER_EFFECT}"),
+        wait_ms: 0,
+        lost_holders: BTreeSet::new(),
+        done: false,
+        names: BTreeMap::new(),
+    };
+    result.add_names(informant);
+    result.free_units(informant);
+    if options.dry_run || options.confirm.is_none() {
+        return show_plan(options, &result, "", output);
+    }
+    informant.give_up(lost, options.reason.as_str()).await?;
+    result.done = true;
+    output.print(&result, RecoveryOutput::done_text)
+}
+
+fn require_cluster(options: &RecoverOptions, found: ClusterId) -> Result<(), Failure> {
+    let other = options.confirm.filter(|confirmed| *confirmed != found);
+    other.map_or(Ok(()), |other| {
+        Err(Failure::failed(format!("these nodes belong to cluster {found}, and not to {other}")))
+    })
+}
+
+/// `flags`: what the operator has to give beside `--confirm`.
+fn show_plan(
+    options: &RecoverOptions,
+    plan: &RecoveryOutput,
+    flags: &str,
+    output: Output,
+) -> Result<(), Failure> {
+    let confirmation = format!("{flags}--confirm {}", plan.cluster);
+    output.print(plan, RecoveryOutput::plan_text)?;
+    if !options.dry_run {
+        return Err(require_confirmation(&confirmation));
+    }
+    print_notice(&format!("nothing was changed. To recover, replace --dry-run by: {confirmation}"));
+    Ok(())
 }
 
 /// Asks the nodes in `--admin`, and then the other members that these name.
@@ -257,13 +346,16 @@ pub(super) fn rebuild_statement(
 }
 
 const TAKEOVER_STATEMENT: &str = "You vouch for this: Nobody recovers the lost nodes, or restores a \
-     backup. No survivor's disk was set back to an earlier state.\n\
-     The lost nodes may still run. Nothing is forgotten, and calls that still have a license keep it.";
+     backup. No survivor's disk was set back to an earlier state.";
+const TAKEOVER_EFFECT: &str = "Nothing is forgotten, and calls that still have a license keep it.";
 
 impl RecoveryOutput {
     fn new(plan: &RecoveryPlan, survivors: &BTreeSet<NodeId>, request: &RecoveryRequest) -> Self {
         let (mode, statement) = match plan.mode {
-            RecoveryMode::Takeover => ("takeover", TAKEOVER_STATEMENT.to_owned()),
+            RecoveryMode::Takeover => (
+                "takeover",
+                format!("{TAKEOVER_STATEMENT}\nThe lost nodes may still run. {TAKEOVER_EFFECT}"),
+            ),
             RecoveryMode::Rebuild { longest_checkout_ms } => (
                 "rebuild",
                 rebuild_statement(longest_checkout_ms, plan.state_unix_ms, plan.frees_unlimited),
@@ -279,7 +371,31 @@ impl RecoveryOutput {
             wait_ms: plan.wait_ms,
             lost_holders: plan.lost_holders.clone(),
             done: plan.step == RecoveryStep::Done,
+            names: BTreeMap::new(),
         }
+    }
+
+    fn add_names(&mut self, informant: &Informant) {
+        let nodes = informant.status.nodes.iter();
+        self.names = nodes.map(|node| (NodeId(node.node_id), node.name.clone())).collect();
+    }
+
+    /// The units of nodes that are gone wait only for their checkouts.
+    fn free_units(&mut self, informant: &Informant) {
+        let mut lost = self.lost.iter().filter_map(|id| informant.node(*id));
+        let has_units = lost.any(|node| node.units_lent + node.units_frozen > 0);
+        let v1::Timings { checkout_ttl_ms, clock_drift_ppm, margin_ms, .. } =
+            informant.status.timings.unwrap_or_default();
+        let drift_ms = checkout_ttl_ms.saturating_mul(clock_drift_ppm).div_ceil(1_000_000);
+        self.wait_ms = if has_units { checkout_ttl_ms + drift_ms + margin_ms } else { 0 };
+        self.lost_holders.clear();
+    }
+
+    fn format_nodes(&self, nodes: &BTreeSet<NodeId>) -> String {
+        format_list(nodes.iter().map(|node| match self.names.get(node) {
+            Some(name) => format!("node {node} `{name}`"),
+            None => format!("node {node}"),
+        }))
     }
 
     fn plan_text(&self) -> String {
@@ -288,9 +404,9 @@ impl RecoveryOutput {
              Lost:      {} (removed for good)\nWait:      {}\n\n{}\n",
             self.cluster,
             self.mode,
-            format_nodes(&self.survivors),
+            self.format_nodes(&self.survivors),
             self.chosen,
-            format_nodes(&self.lost),
+            self.format_nodes(&self.lost),
             self.wait_text(),
             self.statement
         )
@@ -317,17 +433,13 @@ impl RecoveryOutput {
             _ if !self.lost_holders.is_empty() => format!(
                 "the units of {} with an unlimited autonomy are unavailable until their node returns, or you run \
                  `leasehold node fence NODE --gone`. The others are usable {}",
-                format_nodes(&self.lost_holders),
+                self.format_nodes(&self.lost_holders),
                 if self.wait_ms > 0 { format!("within {wait}") } else { "at once".to_owned() }
             ),
             (_, 0) => "all units are usable at once".to_owned(),
             _ => format!("the lost nodes' units are free after {wait}, and the others at once"),
         }
     }
-}
-
-fn format_nodes(nodes: &BTreeSet<NodeId>) -> String {
-    format_list(nodes.iter().map(|node| format!("node {node}")))
 }
 
 impl AdminLink {
