@@ -4,8 +4,12 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::AutonomyReport;
 use crate::id::{NodeId, PoolId};
+use crate::{AutonomyReport, Level, is_default};
+
+/// From this format level on, only a node's report says that it waits. Its restart may be long over when it
+/// reaches a leader, and must not activate a backup set then.
+const REPORTED_WAITS_LEVEL: Level = Level(5);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -29,6 +33,9 @@ pub(crate) struct HolderRecord {
     /// The sum of its silences that are over.
     pub silent_ms: u64,
     pub is_gone: bool,
+    /// Its lease has inherited units, and it has not reported on them yet.
+    #[serde(default, skip_serializing_if = "is_default")]
+    owes_report: bool,
 }
 
 impl HolderTable {
@@ -48,19 +55,25 @@ impl HolderTable {
             backup_use: holder.backup_use.clone(),
             ..AutonomyReport::default()
         });
-        *report == known.unwrap_or_default() && !holder.is_some_and(|holder| holder.is_activating)
+        *report == known.unwrap_or_default()
+            && !holder.is_some_and(|holder| holder.is_activating || holder.owes_report)
     }
 
     /// Whether calls at a connected node may use units of this resident pool.
     pub(crate) fn may_use(&self, node: NodeId, pool: PoolId) -> bool {
         self.get(node).is_some_and(|holder| {
-            holder.is_waiting || holder.is_activating || holder.backup_use.contains_key(&pool)
+            holder.is_waiting
+                || holder.owes_report
+                || holder.is_activating
+                || holder.backup_use.contains_key(&pool)
         })
     }
 
-    pub(crate) fn on_lease_opened(&mut self, node: NodeId, inherited_units: u64) {
+    pub(crate) fn on_lease_opened(&mut self, node: NodeId, inherited_units: u64, level: Level) {
         self.0.entry(node).and_modify(|holder| holder.is_stopping = false);
-        if inherited_units > 0 {
+        if inherited_units > 0 && level >= REPORTED_WAITS_LEVEL {
+            self.0.entry(node).or_default().owes_report = true;
+        } else if inherited_units > 0 {
             // The node's first heartbeat tells whether it really waits.
             self.0.entry(node).or_default().is_waiting = true;
         }
@@ -68,6 +81,7 @@ impl HolderTable {
 
     pub(crate) fn on_report(&mut self, node: NodeId, report: &AutonomyReport) {
         let holder = self.0.entry(node).or_default();
+        holder.owes_report = false;
         holder.is_waiting = report.is_waiting;
         holder.is_activating = !report.activations.is_empty();
         holder.backup_use.clone_from(&report.backup_use);

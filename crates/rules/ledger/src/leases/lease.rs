@@ -151,9 +151,7 @@ impl Ledger {
         if self.level >= LEADERLESS_EVENTS_LEVEL && !heartbeats.is_empty() {
             self.events.renewed_ms = wall_ms;
         }
-        let elapsed_ms = elapsed_ms.min(ELAPSED_MS_MAX);
-        self.postpone_restarts(elapsed_ms);
-        self.clock_ms = self.clock_ms.saturating_add(elapsed_ms);
+        self.clock_ms = self.clock_ms.saturating_add(elapsed_ms.min(ELAPSED_MS_MAX));
         self.expire_evictions();
         self.expire_retired_keys();
         let count_isolated =

@@ -249,7 +249,7 @@ impl Ledger {
                 }
             });
         }
-        self.holders.on_lease_opened(node, inherited_units);
+        self.holders.on_lease_opened(node, inherited_units, self.level);
         if inherited_units > 0 {
             self.update_autonomies();
             self.repeat_confirmations();

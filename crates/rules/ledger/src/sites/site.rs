@@ -18,7 +18,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use leasehold_types::limits::ELAPSED_MS_MAX;
 use serde::{Deserialize, Serialize};
 
 use crate::command::CommandRefusal;
@@ -29,8 +28,6 @@ use crate::{LeaseRecord, Ledger, Level};
 
 /// From this format level on, only the time that a site is down counts toward an activation.
 const DOWN_TIME_LEVEL: Level = Level(2);
-/// From this format level on, the time without a leader does not count toward a restart's activation.
-const POSTPONED_RESTARTS_LEVEL: Level = Level(5);
 
 /// Sites that have a member and were up at least once.
 pub(crate) type Sites = BTreeMap<SiteName, SiteHealthRecord>;
@@ -150,21 +147,6 @@ impl Ledger {
         }
         let remaining_ms = delay_ms.saturating_sub(outage.down_ms);
         (!site.is_healthy).then(|| site.since_ms.saturating_add(remaining_ms))
-    }
-
-    /// Runs before the clock advances. A new leader opens leases before it adds the time without a leader.
-    /// A restarted node may have served in that time, so its site is not down since the clock's last reading.
-    pub(crate) fn postpone_restarts(&mut self, elapsed_ms: u64) {
-        let lease_ms = self.timings().map_or(0, |timings| timings.lease_ms);
-        if self.level < POSTPONED_RESTARTS_LEVEL || elapsed_ms < lease_ms.min(ELAPSED_MS_MAX) {
-            return;
-        }
-        let restarting: BTreeSet<SiteName> = self.restarting_sites().cloned().collect();
-        for (name, site) in &mut self.sites {
-            if restarting.contains(name) && site.can_grant() && site.since_ms == self.clock_ms {
-                site.since_ms = site.since_ms.saturating_add(elapsed_ms);
-            }
-        }
     }
 
     /// Ends the outages and drains whose time is over.

@@ -9,6 +9,7 @@ use leasehold_cluster_tests::{
 };
 use leasehold_local_cluster::vendor::production_set;
 use leasehold_types::entitlement::LicenseSet;
+use leasehold_wire::v1::LeaseState;
 
 use crate::recovery::run_line;
 
@@ -41,6 +42,23 @@ async fn one_command_gives_up_a_lost_machine_by_name_and_keeps_the_survivors_cal
     run_line(&mut cluster, 2, &confirmed).await.assert_exit(0, "The takeover is done");
     assert!(grants(&mut cluster).await);
     assert!(cluster.status(2).await.removed_units_free_in_ms.is_some_and(|ms| ms < 10_000));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_a_quorum_the_same_command_only_removes_the_lost_machine() {
+    let mut cluster = Cluster::start(ClusterSettings::quick(), 3, &[(FEATURE, SITE_UNITS)]).await;
+    let recover = format!("recover --lost node-3 --gone --confirm {}", cluster.id());
+    run_line(&mut cluster, 2, &recover).await.assert_exit(1, "it answers");
+    cluster.kill_9(3);
+    wait_until("a leader that misses node 3", TIMEOUT, async || {
+        let status = cluster.status(2).await;
+        let is_missed = status.nodes.iter().any(|node| node.node_id == 3 && !node.is_up);
+        status.leader.filter(|leader| *leader != 3 && is_missed)
+    })
+    .await;
+    run_line(&mut cluster, 2, &recover).await.assert_exit(0, "The removal is done");
+    let nodes = cluster.status(2).await.nodes;
+    assert!(nodes.iter().all(|node| node.node_id != 3 || node.lease() == LeaseState::Removed));
 }
 
 #[tokio::test(flavor = "multi_thread")]
