@@ -7,7 +7,7 @@ use leasehold_ledger::time::Timings;
 
 use crate::clock::{MS, SECOND, TrueTime};
 use crate::event::{EngineIndex, MachineIndex};
-use crate::plan::{FaultProfile, RunPlan, SLOW_SYNCS};
+use crate::plan::{Aim, FaultProfile, RunPlan, SLOW_SYNCS};
 use crate::rng::SeededRng;
 use crate::tenants::TenantFault;
 
@@ -168,6 +168,12 @@ pub(crate) fn schedule(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(TrueTime, Si
         FaultProfile::SingleFault => sequential_faults(plan, rng),
         FaultProfile::Overlapping => overlapping_faults(plan, rng),
         FaultProfile::LongPartitions if plan.targets_returns => return brief_isolations(plan, rng),
+        FaultProfile::LongPartitions if plan.aim == Some(Aim::EndOfLease) => {
+            stutters_in_partitions(plan, rng)
+        }
+        FaultProfile::LongPartitions if plan.aim == Some(Aim::OldTimings) => {
+            partitions_before_shorter_timings(plan, rng)
+        }
         FaultProfile::LongPartitions if plan.targets_autonomy && plan.autonomy_s.is_some() => {
             isolations_within_autonomy(plan, rng)
         }
@@ -205,6 +211,39 @@ fn partition_at_timings_change(
     let partition_from =
         |machine| (at, SimFault::PartitionEngine { engine, machine, lasts, is_one_way });
     (0..plan.machines).map(partition_from).collect()
+}
+
+/// A site, or every third engine, misses the change for as long as the old timings matter.
+fn partitions_before_shorter_timings(
+    plan: &RunPlan,
+    rng: &mut SeededRng,
+) -> Vec<(TrueTime, SimFault)> {
+    let at = plan.timing_changes[0].0 - rng.between(MS, 300 * MS);
+    let lasts = plan.heal_at - at;
+    if rng.chance_per_mille(600) {
+        let victim = FaultTarget::Machine(rng.index(plan.machines));
+        return vec![(at, SimFault::PartitionSite { victim, lasts })];
+    }
+    let partitions_of = |engine| {
+        let partition =
+            move |machine| SimFault::PartitionEngine { engine, machine, lasts, is_one_way: false };
+        (0..plan.machines).map(move |machine| (at, partition(machine)))
+    };
+    (0..plan.engines).step_by(3).flat_map(partitions_of).collect()
+}
+
+/// One machine after the other is partitioned for just over a lease, and briefly suspended meanwhile.
+fn stutters_in_partitions(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(TrueTime, SimFault)> {
+    let lease = plan.timings.lease_ms * MS;
+    let starts = (1..).map(|round| round * lease * 2).take_while(|at| *at < plan.heal_at);
+    let partition = |at| {
+        let victim = FaultTarget::Machine(rng.index(plan.machines));
+        [
+            (at, SimFault::PartitionSite { victim, lasts: lease * 3 / 2 }),
+            (at + lease / 2, SimFault::Stutter { victim, times: 1 }),
+        ]
+    };
+    starts.flat_map(partition).collect()
 }
 
 /// Installs entitlements, which change the autonomy (how long an isolated site may keep granting),

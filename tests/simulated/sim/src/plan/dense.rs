@@ -2,7 +2,10 @@
 
 use leasehold_ledger::time::Timings;
 
-use super::{FaultProfile, RETRY_SLACK_MS, RunPlan, SLOW_COMMITS, SLOW_SYNCS, random_autonomy_s};
+use super::{
+    Aim, FaultProfile, MAX_EXTRA_TTL_MS, PROFILE_PERIOD, RETRY_SLACK_MS, RunPlan, SLOW_COMMITS,
+    SLOW_SYNCS, random_autonomy_s, with_safe_ttl,
+};
 use crate::clock::MS;
 use crate::rng::SeededRng;
 
@@ -28,6 +31,11 @@ impl RunPlan {
                 self.narrow_margin(rng);
                 if self.targets_autonomy && rng.chance_per_mille(600) {
                     self.target_returns();
+                }
+                match seed / PROFILE_PERIOD % 4 {
+                    0 if !self.targets_autonomy => self.aim_at_end_of_lease(),
+                    1 if !self.targets_autonomy => self.aim_at_old_timings(),
+                    _ => {}
                 }
             }
         }
@@ -65,6 +73,25 @@ impl RunPlan {
         self.network.speed_up();
         self.network.commit_delay = SLOW_COMMITS;
         self.keep_timings(self.initial_timings);
+    }
+
+    /// A slow network would end leases late, and hide a node that grants for too long.
+    fn aim_at_end_of_lease(&mut self) {
+        self.aim = Some(Aim::EndOfLease);
+        self.network.speed_up();
+        self.keep_timings(self.initial_timings);
+    }
+
+    /// The run begins with a longer lease and TTL, and changes to the drawn ones.
+    fn aim_at_old_timings(&mut self) {
+        self.aim = Some(Aim::OldTimings);
+        self.network.speed_up();
+        self.autonomy_s = None;
+        let short = with_safe_ttl(self.initial_timings, false, 100);
+        let long = Timings { lease_ms: 2 * short.lease_ms, ..short };
+        self.keep_timings(with_safe_ttl(long, false, MAX_EXTRA_TTL_MS));
+        self.timing_changes.push((self.lease(), short));
+        self.heal_at = 3 * self.lease() + self.timings.unfreeze_after_ms() * MS;
     }
 
     /// A wide margin hides a wrong allowance for the drift of clocks.

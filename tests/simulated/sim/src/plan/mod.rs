@@ -31,6 +31,15 @@ pub(crate) enum FaultProfile {
     LongPartitions,
 }
 
+/// A rule that random partitions seldom put to the test. Some dense seeds have only faults that do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Aim {
+    /// The allowances for drift and for a frozen clock.
+    EndOfLease,
+    /// Promises outlast a change to shorter timings.
+    OldTimings,
+}
+
 #[derive(Clone, Debug)]
 pub(crate) struct RunPlan {
     pub(crate) profile: FaultProfile,
@@ -59,6 +68,7 @@ pub(crate) struct RunPlan {
     pub(crate) targets_autonomy: bool,
     /// Whether that node then stays connected until the checkouts of the calls that left it expire.
     pub(crate) targets_returns: bool,
+    pub(crate) aim: Option<Aim>,
     pub(crate) has_unlimited_sets: bool,
     pub(crate) machines: usize,
     pub(crate) sites: usize,
@@ -153,6 +163,7 @@ impl RunPlan {
             repeats_freezes: seed.is_multiple_of(11),
             targets_autonomy: seed % 32 == 15,
             targets_returns: false,
+            aim: None,
             has_unlimited_sets: seed >= FIRST_TWO_SITE_SEED,
             machines,
             sites: if rng.chance_per_mille(300) { 1 } else { 2 },
