@@ -247,6 +247,9 @@ pub struct CompetingProcess {
     /// however often the process retries.
     #[serde(rename = "is_told")]
     is_reported: bool,
+    /// The ledger's version when the process first asked. 0 below format level 5.
+    #[serde(default, skip_serializing_if = "is_default")]
+    asked_in_version: u64,
 }
 
 /// Units of a pool allocated to one node for one epoch.

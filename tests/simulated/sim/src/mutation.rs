@@ -73,7 +73,7 @@ mutations! {
         => ["although its lease"],
     /// Leases: the holder of a lease counts from its newest heartbeat, even if an older one
     /// was acknowledged.
-    HolderCountsFromAnswer = ("a node counts its lease from a later heartbeat", 40_000_122)
+    HolderCountsFromAnswer = ("a node counts its lease from a later heartbeat", 40_000_666)
         => ["although its lease"],
     /// Leases: the holder of a lease keeps granting and renewing after the end of the lease.
     HolderKeepsGranting = ("a node grants and renews after its lease has ended", 3)
@@ -173,7 +173,7 @@ mutations! {
     LedgerClockStopped = ("the ledger's clock stops", 77)
         => ["its backup set is still on standby"],
     /// Failover: grantors keep granting from a backup set that is not needed any more.
-    DrainingSetGranted = ("a node keeps granting from a draining backup set", 23)
+    DrainingSetGranted = ("a node keeps granting from a draining backup set", 47)
         => ["which was closed or overdrawn"],
     /// Failover: an outage also activates a backup set after the site has become healthy.
     ActiveForHealthySite = ("a backup set is activated for a healthy site", 2)
@@ -190,7 +190,7 @@ mutations! {
         => ["although its lease"],
     /// Autonomy: nodes learn the promise that the ledger still waits for, and not the new, shorter
     /// one.
-    OldAutonomySent = ("a node learns the old autonomy, not the shorter one", 311)
+    OldAutonomySent = ("a node learns the old autonomy, not the shorter one", 1619)
         => ["although its lease"],
     /// Autonomy: after a node was isolated, its next heartbeat also renews the units that were
     /// frozen.
@@ -231,7 +231,7 @@ mutations! {
     CheckoutNeedsNoPermit = ("a new checkout needs no permit", 1_000_000_002)
         => ["above its cap"],
     /// Caps: a node takes a call over only if a permit is free.
-    RunningCallNeedsPermit = ("a running call needs a permit", 1_040_000_008)
+    RunningCallNeedsPermit = ("a running call needs a permit", 1_040_000_020)
         => ["quota from node", "QUOTA from node"],
     /// Caps: the ledger gives no permits for running calls that lack them.
     PermitsNotOverdrawn = ("missing permits are not overdrawn", 1_000_000_011)
@@ -375,7 +375,7 @@ mutations! {
     HandedOverCallRenewed = ("a crashed node renews a call that it has handed over", 2_000_000_018)
         => ["was handed over has claimed"],
     /// Unlimited autonomy: the list of a planned stop stays on the disk.
-    StopListUsedTwice = ("the list of a planned stop is used twice", 2_000_000_010)
+    StopListUsedTwice = ("the list of a planned stop is used twice", 2_000_000_026)
         => ["engines may use"],
     /// Unlimited autonomy: the ledger does not adopt what an isolated node has activated.
     ActivationNotReported = ("an activation is never reported", 2_000_000_003)

@@ -26,6 +26,8 @@ use crate::{AllocationState, CompetingProcess, FrozenLease, LeaseRecord, Ledger,
 const LEADERLESS_EVENTS_LEVEL: Level = Level(2);
 /// From this format level on, a removed node can be declared powered off.
 const FENCE_REMOVED_LEVEL: Level = Level(3);
+/// From this format level on, heartbeats that were under way when a successor asked don't make it a clone.
+const PROVEN_CLONES_LEVEL: Level = Level(5);
 
 /// A second process may ask for a lease under the same node id. It is reported only after the
 /// lease's holder has sent this many more heartbeats, which proves that both run at the same time.
@@ -39,6 +41,12 @@ impl LeaseRecord {
     #[must_use]
     pub fn is_contested(&self) -> bool {
         self.live && self.competing_process.is_some_and(|competitor| competitor.is_reported)
+    }
+
+    fn note_competitor(&mut self, process: ProcessId, asked_in_version: u64) {
+        let competitor =
+            CompetingProcess { process, seq: self.seq, is_reported: false, asked_in_version };
+        self.competing_process.get_or_insert(competitor);
     }
 
     fn new(epoch: Epoch, process: ProcessId) -> Self {
@@ -81,6 +89,7 @@ impl Ledger {
         {
             return Ok(CommandOutcome::LeaseHeld { by: lease.process });
         }
+        let asked_in_version = if self.level >= PROVEN_CLONES_LEVEL { self.version() } else { 0 };
         let member = self.member_mut(node)?;
         if member.fence.is_some() {
             return Err(CommandRefusal::Fenced { node });
@@ -109,11 +118,7 @@ impl Ledger {
             // The holder may still run. Its lease is taken over only if it has sent no heartbeat
             // since the one that `takeover_seq` names.
             if takeover_seq != Some(lease.seq) {
-                lease.competing_process.get_or_insert(CompetingProcess {
-                    process,
-                    seq: lease.seq,
-                    is_reported: false,
-                });
+                lease.note_competitor(process, asked_in_version);
                 return Ok(CommandOutcome::LeaseHeld { by: lease.process });
             }
             old_lease_state = FrozenLease::MaybeLive;
@@ -208,6 +213,10 @@ impl Ledger {
             // Otherwise one late heartbeat after some lost ones would make a true successor look like a clone.
             let lost = heartbeat.seq.saturating_sub(lease.seq).saturating_sub(1);
             competitor.seq = competitor.seq.saturating_add(lost);
+            // Only a heartbeat that has seen a later view was certainly sent after the request.
+            if heartbeat.view_version < competitor.asked_in_version {
+                competitor.seq = competitor.seq.max(heartbeat.seq);
+            }
         }
         lease.seq = lease.seq.max(heartbeat.seq);
         let was_isolated = std::mem::take(&mut lease.is_isolated);

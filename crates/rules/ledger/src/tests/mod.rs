@@ -16,6 +16,7 @@
 //! | `fixture` | shared builders for ledgers and commands |
 
 mod autonomy;
+mod clones;
 mod events;
 mod failover;
 mod model;

@@ -23,10 +23,7 @@ use crate::event::EventKind;
 use crate::id::{AllocationId, Epoch, NodeId, PoolId};
 use crate::testing::fixture::*;
 use crate::units::Units;
-use crate::{
-    Allocation, AllocationState, FrozenLease, Ledger, NotServedReason, Placement, PoolTotals,
-    UNLIMITED_AUTONOMY_MS,
-};
+use crate::{Allocation, AllocationState, FrozenLease, Ledger, NotServedReason, PoolTotals};
 
 #[test]
 fn a_draw_takes_what_the_reserve_has_and_no_more() {
@@ -171,28 +168,6 @@ fn of_two_processes_with_one_node_id_the_older_one_keeps_the_lease() {
         matches!(ledger.apply(&competing_open), CommandOutcome::Opened { .. }),
         "the older lease has ended"
     );
-}
-
-#[test]
-fn one_late_heartbeat_after_lost_ones_does_not_make_a_successor_a_clone() {
-    let set = with_home("east", production_set("all", &[("cpa", 10)]));
-    let mut ledger = at_claims_level(bootstrapped_ledger(&[(1, "east")], vec![set]));
-    let placement = Placement { autonomy_ms: Some(UNLIMITED_AUTONOMY_MS), ..Placement::default() };
-    apply_ok(&mut ledger, &Command::Place { set: "all".parse().unwrap(), after: 0, placement });
-    let epoch = open_next_lease(&mut ledger, 1, 1);
-    draw_allocation(&mut ledger, 1, PoolId(0), 10);
-    let node = NodeId(1);
-    ledger.apply(&Command::OpenLease {
-        node,
-        process: process(2),
-        after: epoch,
-        dead_processes: Vec::new(),
-        takeover_seq: None,
-    });
-    for (seq, clone) in [(5, None), (6, Some(process(2)))] {
-        ledger.apply(&heartbeat(1, epoch, seq));
-        assert_eq!(ledger.clone_of_holder(node), clone);
-    }
 }
 
 /// A removed node knows the key that authenticates all receipts.
