@@ -7,7 +7,7 @@ use leasehold_ledger::time::Timings;
 
 use crate::clock::{MS, SECOND, TrueTime};
 use crate::event::{EngineIndex, MachineIndex};
-use crate::plan::{Aim, FaultProfile, RunPlan, SLOW_SYNCS};
+use crate::plan::{Aim, FaultProfile, RunPlan};
 use crate::rng::SeededRng;
 use crate::tenants::TenantFault;
 
@@ -330,7 +330,7 @@ fn random_single_fault(plan: &RunPlan, rng: &mut SeededRng) -> (SimFault, TrueTi
     let lasts = rng.between(lease / 10, longest);
     let with_engines = rng.chance_per_mille(500);
     // On slow disks, the calls of a healthy node have the longest way.
-    if plan.network.commit_delay == SLOW_SYNCS && rng.chance_per_mille(400) {
+    if plan.network.sync_time().is_some() && rng.chance_per_mille(400) {
         return (SimFault::PartitionEngines { victim, lasts: longest }, longest);
     }
     match rng.below(8) {

@@ -16,7 +16,7 @@ use crate::clock::{MS, SECOND, TrueTime};
 use crate::event::{MachineIndex, ProcessIndex, SimEvent};
 use crate::fault::{FaultTarget, SimFault};
 use crate::network::NetworkPeer;
-use crate::plan::{FaultProfile, SLOW_SYNCS};
+use crate::plan::FaultProfile;
 use crate::trace::debug_line;
 use crate::world::SimWorld;
 
@@ -35,6 +35,7 @@ pub(crate) struct AbstractRaft {
     step_down_at: Option<TrueTime>,
     /// No node is elected before this time.
     pub(crate) no_leader_until: TrueTime,
+    pub(crate) elected_at: TrueTime,
     /// Nothing is committed before this time.
     pub(crate) stalled_until: TrueTime,
 }
@@ -150,9 +151,9 @@ impl SimWorld {
             checkpoint: Checkpoint::default(),
         });
         let delay = self.plan.network.commit_delay;
-        let at = if delay == SLOW_SYNCS {
+        let at = if let Some(sync_time) = self.plan.network.sync_time() {
             // The disks are always busy, so an entry waits for the sync in progress, and then for its own.
-            (self.now / delay.min + 2) * delay.min
+            (self.now / sync_time + 2) * sync_time
         } else {
             self.now + self.rng.between(delay.min, delay.max)
         };
@@ -342,10 +343,9 @@ impl SimWorld {
     pub(crate) fn become_leaderless(&mut self) {
         self.raft.leader = None;
         self.raft.step_down_at = None;
-        if self.plan.network.commit_delay == SLOW_SYNCS {
+        if let Some(sync_time) = self.plan.network.sync_time() {
             // The votes and the first entry need a sync each. Timeouts come on top.
-            self.raft.no_leader_until =
-                self.raft.no_leader_until.max(self.now + 2 * SLOW_SYNCS.min);
+            self.raft.no_leader_until = self.raft.no_leader_until.max(self.now + 2 * sync_time);
         }
         self.trace(|| "no leader".to_owned());
     }
@@ -370,6 +370,7 @@ impl SimWorld {
     fn elect(&mut self, process: ProcessIndex) {
         self.raft.term += 1;
         self.raft.leader = Some(process);
+        self.raft.elected_at = self.now;
         // A random prefix of the uncommitted entries survives the change of the leader.
         let uncommitted = self.raft.log.len() - self.raft.committed;
         let surviving = self.rng.index(uncommitted + 1);

@@ -404,6 +404,10 @@ impl CheckoutMoves {
         }
     }
 
+    pub(crate) fn is_unresponsive(&self, source: SourceNode) -> bool {
+        self.unresponsive.get(&source.node).is_some_and(|breaker| breaker.epoch == source.epoch)
+    }
+
     /// Whether to skip a request for this checkout, because the node's circuit breaker is open.
     /// Every `PROBE_INTERVAL_MS`, one checkout becomes the probe, whose requests are let through to
     /// detect when the node responds again.

@@ -9,6 +9,7 @@
 //! | the units are at a node with a lease, or may be | asks that node for a hand-over |
 //! | the ledger has withheld them | takes a substitute |
 //! | the reclaim was not sent | finds the units here or knows their node, because the next operation sends it |
+//! | their node is silent, and commits are slow | finds the units here if its lease has ended, for the same reason |
 //!
 //! Units that arrive late wait some seconds for their engine. Otherwise an engine that asks another node
 //! each time would pull them from node to node, and never meet them.
@@ -26,6 +27,7 @@ use leasehold_types::limits::ACTIONS_PER_OPERATION_MAX;
 use crate::Grantor;
 use crate::calls::checkout_moves::{CheckoutMove, SourceNode};
 use crate::calls::hand_over::to_allocation_lines;
+use crate::calls::incoming_moves::MOVE_RESPONSE_TIMEOUT_MS;
 use crate::calls::states::MovePhase;
 use crate::expiring_set::ExpiringCheckoutSet;
 use crate::receipt::Receipt;
@@ -50,8 +52,17 @@ pub(crate) struct SlowMoves {
 #[derive(Debug)]
 struct UnsentReclaim {
     timed_out: CheckoutMove,
-    /// The issuer's lease had not ended, so the reclaim is only to find the units.
-    is_query: bool,
+    issuer: IssuerState,
+}
+
+/// What was known about the node that issued the receipt, when its move timed out.
+#[derive(Clone, Copy, Debug)]
+enum IssuerState {
+    /// The reclaim is only to find the units.
+    Live,
+    /// It does not respond, so its lease may end before the reclaim is committed.
+    Silent,
+    LeaseEnded,
 }
 
 /// Where the units of these lines were. Another receipt of the call may lead elsewhere.
@@ -124,9 +135,9 @@ impl Grantor {
         if timed_out.checkin.is_some() || timed_out.has_call_ended || timed_out.is_partly_here {
             return;
         }
-        let is_query = self.moves.may_have_live_lease(issuer);
+        let is_live = self.moves.may_have_live_lease(issuer);
         let source = match timed_out.phase {
-            MovePhase::ReclaimPending => is_query.then_some(issuer),
+            MovePhase::ReclaimPending => is_live.then_some(issuer),
             MovePhase::ReclaimInFlight => Some(issuer),
             MovePhase::HandingOver(source) => Some(source),
             MovePhase::Arriving
@@ -144,11 +155,38 @@ impl Grantor {
             let place = UnitsPlace::LiveAt(source);
             self.moves.slow.remember(now, id, UnitsSighting { lines, place });
         }
-        if timed_out.phase == MovePhase::ReclaimPending
+        self.keep_unsent_reclaim(timed_out);
+    }
+
+    fn keep_unsent_reclaim(&mut self, timed_out: CheckoutMove) {
+        let id = timed_out.receipt.checkout;
+        let source = SourceNode::from_receipt(&timed_out.receipt);
+        let issuer = if !self.moves.may_have_live_lease(source) {
+            IssuerState::LeaseEnded
+        } else if self.moves.is_unresponsive(source) {
+            IssuerState::Silent
+        } else {
+            IssuerState::Live
+        };
+        let is_needed = match timed_out.phase {
+            MovePhase::ReclaimPending => true,
+            // A renewal that begins after the lease's end would need two more slow commits.
+            MovePhase::HandingOver(from)
+            | MovePhase::AwaitingSubstitute { from: Some(from), .. } => {
+                from == source
+                    && matches!(issuer, IssuerState::Silent)
+                    && self.operations.last_commit_ms() > MOVE_RESPONSE_TIMEOUT_MS
+            }
+            MovePhase::ReclaimInFlight
+            | MovePhase::Arriving
+            | MovePhase::AwaitingSubstitute { from: None, .. }
+            | MovePhase::ForwardingCheckin(_) => false,
+        };
+        if is_needed
             && !self.moves.receipts_without_age.contains(id)
             && self.moves.slow.unsent.len() < ACTIONS_PER_OPERATION_MAX
         {
-            self.moves.slow.unsent.insert(id, UnsentReclaim { timed_out, is_query });
+            self.moves.slow.unsent.insert(id, UnsentReclaim { timed_out, issuer });
         }
     }
 
@@ -220,12 +258,16 @@ impl Grantor {
     ) -> Vec<AllocationAction> {
         let unsent = std::mem::take(&mut self.moves.slow.unsent);
         let query_ms = self.catalog.timings().listen_ms();
-        let may_help = |UnsentReclaim { timed_out, is_query }: &&UnsentReclaim| {
-            // The call may have ended at a live issuer, so a late query could take another call's units.
-            let issuer = SourceNode::from_receipt(&timed_out.receipt);
-            let is_timely = now < timed_out.response_deadline + query_ms
-                && self.moves.may_have_live_lease(issuer);
-            (is_timely || !is_query)
+        let may_help = |UnsentReclaim { timed_out, issuer }: &&UnsentReclaim| {
+            // The call may have ended at a live issuer, so a late reclaim could take another call's units.
+            let is_recent = now < timed_out.response_deadline + query_ms;
+            let source = SourceNode::from_receipt(&timed_out.receipt);
+            let is_timely = match issuer {
+                IssuerState::Live => is_recent && self.moves.may_have_live_lease(source),
+                IssuerState::Silent => is_recent,
+                IssuerState::LeaseEnded => true,
+            };
+            is_timely
                 && now < timed_out.expires_at.min(timed_out.response_deadline + RETRY_MEMORY_MS)
                 && self.checkouts.get(timed_out.receipt.checkout).is_none()
         };

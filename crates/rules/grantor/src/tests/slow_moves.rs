@@ -163,3 +163,25 @@ fn a_reclaim_that_has_missed_its_operation_leaves_with_the_next_one() {
         assert_eq!(fixture.grantor.operations.is_reclaim_in_flight(id), is_sent);
     }
 }
+
+/// Regression: the first reclaim left only after the lease's end was known, and was committed too late.
+#[test]
+fn with_slow_commits_a_call_of_a_silent_node_is_reclaimed_between_its_renewals() {
+    for (commit_ms, is_sent) in [(SLOW_COMMIT_MS, true), (0, false)] {
+        let (mut fixture, receipt) = with_call_at_node_2();
+        let id = decode_receipt(&receipt).checkout;
+        fixture.advance(AFTER_HEARTBEAT_MS);
+        fixture.is_connected = false;
+        fixture.renew(&receipt, 10_000);
+        fixture.advance(commit_ms);
+        fixture.deliver_operation(&fixture.unanswered_operation());
+        fixture.renew(&receipt, 12_000);
+        // The request for a substitute stays unanswered until the renewal is denied.
+        fixture.answer_hand_over(id, None);
+        let substitute_request = fixture.unanswered_operation();
+        fixture.advance(SLOW_COMMIT_MS);
+        fixture.freeze(2);
+        fixture.deliver_operation(&substitute_request);
+        assert_eq!(fixture.grantor.operations.is_reclaim_in_flight(id), is_sent);
+    }
+}

@@ -50,6 +50,8 @@ pub(crate) struct OperationQueue {
     last_sent_seq: u64,
     /// The sequence number of the last message that was answered.
     last_answered_seq: u64,
+    /// How long the last operation that the ledger has applied was in flight.
+    last_commit_ms: u64,
     /// When to poll the allocator on behalf of waiting requests.
     next_poll_at: Moment,
     /// The allocator's latest result for each requested list of pools. A pool is one feature of one
@@ -61,6 +63,7 @@ pub(crate) struct OperationQueue {
 #[derive(Debug)]
 struct InFlightOperation {
     operation: LedgerOperation,
+    first_sent_at: Moment,
     sent_at: Moment,
     /// When to resend it.
     retry_at: Moment,
@@ -137,6 +140,10 @@ impl OperationQueue {
         self.in_flight.as_ref().is_some_and(|sent| now.since(sent.sent_at) >= POLL_INTERVAL_MS)
     }
 
+    pub(crate) fn last_commit_ms(&self) -> u64 {
+        self.last_commit_ms
+    }
+
     pub(crate) fn is_poll_due(&self, now: Moment) -> bool {
         self.next_poll_at <= now
     }
@@ -168,6 +175,7 @@ impl OperationQueue {
         operation.number = number;
         self.in_flight = Some(InFlightOperation {
             operation: operation.clone(),
+            first_sent_at: now,
             sent_at: now,
             retry_at: now + INITIAL_RESEND_TIMEOUT_MS,
             backoff_ms: 2 * INITIAL_RESEND_TIMEOUT_MS,
@@ -207,7 +215,8 @@ impl OperationQueue {
     }
 
     /// Ends the operation in flight, because the ledger has applied it.
-    pub(crate) fn take_applied(&mut self) -> Option<LedgerOperation> {
+    pub(crate) fn take_applied(&mut self, now: Moment) -> Option<LedgerOperation> {
+        let first_sent_at = self.in_flight.as_ref()?.first_sent_at;
         let operation = self.take_answered()?;
         // The ledger does not count inquiries.
         if operation.number < FIRST_INQUIRY_NUMBER {
@@ -216,6 +225,7 @@ impl OperationQueue {
                 "operations follow each other"
             );
             self.last_applied_number = operation.number;
+            self.last_commit_ms = now.since(first_sent_at);
         }
         Some(operation)
     }

@@ -318,7 +318,7 @@ impl Grantor {
                 self.on_lease_ended(now);
             }
             Some(OperationResponse::Applied { outcomes, results, view }) => {
-                let Some(operation) = self.operations.take_applied() else { return };
+                let Some(operation) = self.operations.take_applied(now.steady) else { return };
                 // An outcome may say that a checkout runs at another node. Handling it requires the
                 // current lease of that node, so apply the view's list of live leases first.
                 self.moves.apply_live_epochs(&view.live_epochs);

@@ -12,7 +12,7 @@ use crate::clock::{MS, SECOND, TrueTime};
 use crate::engine::LicensedCall;
 use crate::event::{EngineIndex, MachineIndex};
 use crate::network::NetworkPeer;
-use crate::plan::REQUEST_TIMEOUT;
+use crate::plan::{REQUEST_TIMEOUT, SLOW_SYNCS};
 use crate::world::SimWorld;
 
 /// After a timeout, the SDK avoids a node for this long, even if the node has recovered.
@@ -51,6 +51,8 @@ impl SimWorld {
             move_time: QUICK_MOVE + COMMITS_PER_MOVE * self.plan.slowest_operation,
             is_single_fault: self.plan.has_one_fault_at_a_time() && self.reaches_core(engine),
             has_autonomy: self.longest_autonomy_ms(&call.content) > 0,
+            had_slow_election: self.plan.network.commit_delay == SLOW_SYNCS
+                && self.raft.elected_at > call.renewed_at,
         }
     }
 

@@ -121,6 +121,8 @@ pub(super) struct LostCall {
     /// time, and the judge grants no margin.
     pub(super) is_single_fault: bool,
     pub(super) has_autonomy: bool,
+    /// Whether the leader has changed since the last renewal, with syncs of a second.
+    pub(super) had_slow_election: bool,
 }
 
 impl LostCall {
@@ -138,6 +140,9 @@ impl LostCall {
         }
         if !self.is_single_fault {
             return Ok(excuse);
+        }
+        if self.had_slow_election {
+            return Ok(Excuse::TooSlow);
         }
         let may_stand = |obstacle: &Excuse| {
             *obstacle == Excuse::UnitsCannotLeave

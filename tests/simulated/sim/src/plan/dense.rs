@@ -4,7 +4,7 @@ use leasehold_ledger::time::Timings;
 
 use super::{
     Aim, FaultProfile, MAX_EXTRA_TTL_MS, PROFILE_PERIOD, RETRY_SLACK_MS, RunPlan, SLOW_COMMITS,
-    SLOW_SYNCS, random_autonomy_s, with_safe_ttl,
+    SLOW_SYNCS, TOLERATED_SYNCS, random_autonomy_s, with_safe_ttl,
 };
 use crate::clock::MS;
 use crate::rng::SeededRng;
@@ -52,7 +52,8 @@ impl RunPlan {
             self.keep_timings(Timings { checkout_ttl_ms, ..self.initial_timings });
         } else if !self.has_unlimited_sets && rng.chance_per_mille(300) {
             // The guarantees state their limit for slow disks at the default timings.
-            self.network.commit_delay = SLOW_SYNCS;
+            let is_tolerated = (seed / PROFILE_PERIOD).is_multiple_of(3);
+            self.network.commit_delay = if is_tolerated { TOLERATED_SYNCS } else { SLOW_SYNCS };
             self.network.loss_per_mille = 0;
             self.network.late_per_mille = 0;
             self.keep_timings(Timings::default());

@@ -356,6 +356,8 @@ const SLOW_COMMITS: DelayRange = DelayRange::new(5 * MS, 200 * MS);
 
 /// The delay of commits if each sync takes a second.
 pub(crate) const SLOW_SYNCS: DelayRange = DelayRange::new(SECOND, 2 * SECOND);
+/// The same for the slowest syncs with which no single fault may cost a call.
+const TOLERATED_SYNCS: DelayRange = DelayRange::new(SECOND / 2, SECOND);
 
 impl NetworkPlan {
     /// The longest time for a request to the leader, its commit and the answer.
@@ -368,10 +370,15 @@ impl NetworkPlan {
         let before = self.round_trip_time();
         self.peer_delay = DelayRange::new(MS / 2, self.peer_delay.max.min(40 * MS));
         self.engine_delay = DelayRange::new(MS / 2, self.engine_delay.max.min(20 * MS));
-        if self.commit_delay == SLOW_SYNCS {
+        if self.sync_time().is_some() {
             self.commit_delay = SLOW_COMMITS;
         }
         self.round_trip_time() < before
+    }
+
+    /// How long each sync takes, if the disks are slow.
+    pub(crate) fn sync_time(&self) -> Option<TrueTime> {
+        [SLOW_SYNCS, TOLERATED_SYNCS].contains(&self.commit_delay).then_some(self.commit_delay.min)
     }
 
     fn has_slow_commits(&self) -> bool {
