@@ -204,6 +204,10 @@ impl CheckoutMoves {
         self.by_checkout.get(&id)
     }
 
+    pub(crate) fn awaits_reclaim(&self, id: CheckoutId) -> bool {
+        self.get(id).is_some_and(|waiting| waiting.phase == MovePhase::ReclaimInFlight)
+    }
+
     pub(crate) fn insert(&mut self, checkout_move: CheckoutMove) {
         let id = checkout_move.receipt.checkout;
         debug_assert!(!self.by_checkout.contains_key(&id), "each checkout has at most one move");

@@ -238,13 +238,6 @@ impl Grantor {
 
     /// Handles the ledger's response to a reclaim. The view in that response is applied afterwards.
     pub(crate) fn on_reclaim_outcome(&mut self, now: Now, id: CheckoutId, outcome: &ActionOutcome) {
-        if self
-            .moves
-            .get(id)
-            .is_none_or(|checkout_move| checkout_move.phase != MovePhase::ReclaimInFlight)
-        {
-            return;
-        }
         match outcome {
             ActionOutcome::Done | ActionOutcome::Drawn { .. } | ActionOutcome::Merged { .. } => {
                 self.await_units(id);

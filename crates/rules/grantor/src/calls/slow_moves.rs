@@ -111,8 +111,7 @@ impl Grantor {
         lines: &[AllocationLine],
         outcome: &ActionOutcome,
     ) {
-        let is_awaited =
-            self.moves.get(id).is_some_and(|waiting| waiting.phase == MovePhase::ReclaimInFlight);
+        let is_awaited = self.moves.awaits_reclaim(id);
         let place = match outcome {
             ActionOutcome::LiveAt { node } if !is_awaited && *node != self.config.node => {
                 UnitsPlace::LiveAt(self.moves.source_node(*node))

@@ -185,3 +185,14 @@ fn with_slow_commits_a_call_of_a_silent_node_is_reclaimed_between_its_renewals()
         assert_eq!(fixture.grantor.operations.is_reclaim_in_flight(id), is_sent);
     }
 }
+
+/// Regression: the older view lacked the units, so the node told the engine that its call had ended.
+#[test]
+fn the_late_answer_to_an_earlier_reclaim_does_not_end_a_call_that_is_handed_over() {
+    let (mut fixture, receipt) = with_call_at_node_2();
+    renew_in_vain(&mut fixture, &receipt);
+    let renewal = fixture.renew(&receipt, 12_000);
+    fixture.answer_hand_over(decode_receipt(&receipt).checkout, Some(HandOverOutcome::Moved));
+    fixture.deliver_operation(&fixture.unanswered_operation());
+    assert_eq!(fixture.answer(renewal), None);
+}

@@ -349,7 +349,7 @@ impl Grantor {
         self.on_tick(now);
     }
 
-    /// Applies the outcome of each action. Returns the checkouts that the operation was to reclaim.
+    /// Applies the outcome of each action. Returns the checkouts whose moves have waited for these reclaims.
     fn apply_outcomes(
         &mut self,
         now: Now,
@@ -361,8 +361,11 @@ impl Grantor {
             match action {
                 AllocationAction::Reclaim { checkout, lines, .. } => {
                     self.remember_reclaim_outcome(now.steady, *checkout, lines, outcome);
-                    self.on_reclaim_outcome(now, *checkout, outcome);
-                    reclaims.push(*checkout);
+                    // Another step may have overtaken the reclaim, and then the view may be too old for it.
+                    if self.moves.awaits_reclaim(*checkout) {
+                        self.on_reclaim_outcome(now, *checkout, outcome);
+                        reclaims.push(*checkout);
+                    }
                 }
                 AllocationAction::HandOver { checkout, .. } => {
                     self.on_hand_over_outcome(now, *checkout, outcome)
