@@ -36,6 +36,7 @@ pub(crate) struct AbstractRaft {
     /// No node is elected before this time.
     pub(crate) no_leader_until: TrueTime,
     pub(crate) elected_at: TrueTime,
+    leaderless_since: TrueTime,
     /// Nothing is committed before this time.
     pub(crate) stalled_until: TrueTime,
 }
@@ -343,6 +344,7 @@ impl SimWorld {
     pub(crate) fn become_leaderless(&mut self) {
         self.raft.leader = None;
         self.raft.step_down_at = None;
+        self.raft.leaderless_since = self.now;
         if let Some(sync_time) = self.plan.network.sync_time() {
             // The votes and the first entry need a sync each. Timeouts come on top.
             self.raft.no_leader_until = self.raft.no_leader_until.max(self.now + 2 * sync_time);
@@ -352,7 +354,10 @@ impl SimWorld {
 
     /// Sometimes elects a random process that would have a quorum. So an election takes some ticks.
     fn campaign(&mut self) {
-        if self.raft.no_leader_until > self.now || !self.rng.chance_per_mille(150) {
+        // The timings of single faults leave no time for an election that lasts many of its timeouts.
+        let is_overdue = self.plan.profile == FaultProfile::SingleFault
+            && self.now >= self.raft.leaderless_since + self.plan.timings.lease_ms * MS / 3;
+        if self.raft.no_leader_until > self.now || !(self.rng.chance_per_mille(150) || is_overdue) {
             return;
         }
         let candidates: Vec<ProcessIndex> = self
