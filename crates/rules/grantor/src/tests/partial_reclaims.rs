@@ -109,3 +109,13 @@ fn no_renewal_succeeds_with_fewer_units_of_a_feature_than_its_receipt_has() {
     let after_the_move = fixture.renew(&whole_receipt, 12_000);
     assert_eq!(fixture.expect_denial(after_the_move).reason, DenialKind::NotReady);
 }
+
+/// Regression: the node told the engine that its call had ended.
+#[test]
+fn a_returning_call_gets_a_substitute_for_frozen_units_that_were_released() {
+    let (mut fixture, receipt) = partly_frozen_call();
+    unfreeze_all(&mut fixture.replica.ledger);
+    fixture.is_connected = true;
+    let renewal = fixture.renew(&receipt, 10_000);
+    assert!(matches!(fixture.answer(renewal), Some(GrantorResponse::Renewed { .. })));
+}
