@@ -11,8 +11,8 @@
 //! | the reclaim was not sent | finds the units here or knows their node, because the next operation sends it |
 //! | their node is silent, and commits are slow | finds the units here if its lease has ended, for the same reason |
 //!
-//! Units that arrive late wait some seconds for their engine. Otherwise an engine that asks another node
-//! each time would pull them from node to node, and never meet them.
+//! While commits are slow, units that arrive late wait some seconds for their engine. Otherwise an engine that
+//! asks another node each time would pull them from node to node, and never meet them.
 //!
 //! Only a renewal starts the next step, with its own receipt, age and usage. A move that simply stayed would
 //! never become urgent, would block newer receipts, and would bill the work of a denied renewal.
@@ -34,6 +34,9 @@ use crate::receipt::Receipt;
 
 /// How long an attempt is remembered: enough for an engine to ask the other nodes and come back.
 pub(crate) const RETRY_MEMORY_MS: u64 = 8_000;
+
+/// A reclaim and a hand-over, each of which may wait for the commit before it.
+const COMMITS_PER_MOVE: u64 = 4;
 
 /// Units wait for their engine for a fifth of a lifetime. It may be unable to come back, and then needs the rest.
 const WAIT_TTL_DIVISOR: u64 = 5;
@@ -174,7 +177,7 @@ impl Grantor {
             | MovePhase::AwaitingSubstitute { from: Some(from), .. } => {
                 from == source
                     && matches!(issuer, IssuerState::Silent)
-                    && self.operations.last_commit_ms() > MOVE_RESPONSE_TIMEOUT_MS
+                    && self.operations.commit_ms() > MOVE_RESPONSE_TIMEOUT_MS
             }
             MovePhase::ReclaimInFlight
             | MovePhase::Arriving
@@ -191,7 +194,9 @@ impl Grantor {
 
     /// Call this when the units of a checkout arrive.
     pub(crate) fn remember_late_arrival(&mut self, now: Moment, id: CheckoutId) {
-        if self.moves.get(id).is_none() {
+        let is_move_slow =
+            COMMITS_PER_MOVE * self.operations.commit_ms() > MOVE_RESPONSE_TIMEOUT_MS;
+        if is_move_slow && self.moves.get(id).is_none() {
             let wait_ms = self.catalog.timings().checkout_ttl_ms / WAIT_TTL_DIVISOR;
             self.moves.slow.unmet.take_expired(now, 2);
             self.moves.slow.unmet.insert(id, now + wait_ms);

@@ -109,17 +109,23 @@ fn a_node_answers_a_hand_over_before_its_slow_commit() {
 }
 
 #[test]
-fn units_that_arrive_late_wait_some_seconds_for_their_engine() {
-    let (mut fixture, receipt) = with_call_at_node_2();
-    fixture.freeze(2);
-    renew_in_vain(&mut fixture, &receipt);
-    fixture.is_connected = true;
-    fixture.deliver_operation(&fixture.unanswered_operation());
-    for (after_ms, outcome) in [(0, HandOverOutcome::Soon), (6_000, HandOverOutcome::Moved)] {
-        fixture.draw_at(3, FIRST_POOL, 1);
-        fixture.advance(after_ms);
-        let hand_over = fixture.hand_over(&receipt, 3);
-        assert_eq!(fixture.answer(hand_over), Some(&GrantorResponse::HandOver(outcome)));
+fn units_that_arrive_late_wait_some_seconds_for_their_engine_only_if_commits_are_slow() {
+    let slow = [(0, HandOverOutcome::Soon), (6_000, HandOverOutcome::Moved)];
+    for (commits_ms, outcomes) in [(SLOW_COMMIT_MS, &slow[..]), (0, &[(0, HandOverOutcome::Moved)])]
+    {
+        let (mut fixture, receipt) = with_call_at_node_2();
+        fixture.freeze(2);
+        fixture.advance(AFTER_HEARTBEAT_MS);
+        fixture.grantor.operations.assume_commit_ms(commits_ms);
+        renew_in_vain(&mut fixture, &receipt);
+        fixture.is_connected = true;
+        fixture.deliver_operation(&fixture.unanswered_operation());
+        for &(after_ms, outcome) in outcomes {
+            fixture.draw_at(3, FIRST_POOL, 1);
+            fixture.advance(after_ms);
+            let hand_over = fixture.hand_over(&receipt, 3);
+            assert_eq!(fixture.answer(hand_over), Some(&GrantorResponse::HandOver(outcome)));
+        }
     }
 }
 
@@ -171,6 +177,7 @@ fn with_slow_commits_a_call_of_a_silent_node_is_reclaimed_between_its_renewals()
         let (mut fixture, receipt) = with_call_at_node_2();
         let id = decode_receipt(&receipt).checkout;
         fixture.advance(AFTER_HEARTBEAT_MS);
+        fixture.grantor.operations.assume_commit_ms(commit_ms);
         fixture.is_connected = false;
         fixture.renew(&receipt, 10_000);
         fixture.advance(commit_ms);

@@ -50,8 +50,8 @@ pub(crate) struct OperationQueue {
     last_sent_seq: u64,
     /// The sequence number of the last message that was answered.
     last_answered_seq: u64,
-    /// How long the last operation that the ledger has applied was in flight.
-    last_commit_ms: u64,
+    /// How long the last two operations that the ledger has applied were in flight.
+    last_commits_ms: [u64; 2],
     /// When to poll the allocator on behalf of waiting requests.
     next_poll_at: Moment,
     /// The allocator's latest result for each requested list of pools. A pool is one feature of one
@@ -140,8 +140,14 @@ impl OperationQueue {
         self.in_flight.as_ref().is_some_and(|sent| now.since(sent.sent_at) >= POLL_INTERVAL_MS)
     }
 
-    pub(crate) fn last_commit_ms(&self) -> u64 {
-        self.last_commit_ms
+    /// How long a commit takes at present. A single slow one may have waited for an election.
+    pub(crate) fn commit_ms(&self) -> u64 {
+        self.last_commits_ms[0].min(self.last_commits_ms[1])
+    }
+
+    #[cfg(test)]
+    pub(crate) fn assume_commit_ms(&mut self, commit_ms: u64) {
+        self.last_commits_ms = [commit_ms; 2];
     }
 
     pub(crate) fn is_poll_due(&self, now: Moment) -> bool {
@@ -225,7 +231,7 @@ impl OperationQueue {
                 "operations follow each other"
             );
             self.last_applied_number = operation.number;
-            self.last_commit_ms = now.since(first_sent_at);
+            self.last_commits_ms = [self.last_commits_ms[1], now.since(first_sent_at)];
         }
         Some(operation)
     }
