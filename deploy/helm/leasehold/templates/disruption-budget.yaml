@@ -13,7 +13,12 @@ metadata:
   namespace: {{ .Release.Namespace | quote }}
   labels: {{- include "leasehold.labels" . | nindent 4 }}
 spec:
+  {{- if $isShared }}
+  {{- /* With `maxUnavailable`, Kubernetes would count only the releases that have a pod at that moment. */}}
+  minAvailable: {{ sub (len $pods) 1 }}
+  {{- else }}
   maxUnavailable: 1
+  {{- end }}
   selector:
     {{- if $isShared }}
     matchExpressions:
