@@ -693,6 +693,46 @@ tests:
               summary: "Callers of leasehold get no licenses: no node answers"
               description: Start the nodes that are down, or repair the network. `leasehold status` names other causes.
 
+  - name: LeaseholdCallersWentWithout beside a lab engine that is locked out, and just after an outage with another cause
+    interval: 1m
+    input_series:
+      - { series: 'leasehold_client_certificate_not_after_seconds{job="leasehold",instance="east",client="lab",role="engine"}', values: '0x10' }
+      - { series: 'leasehold_without_service_seconds{job="leasehold",instance="east"}', values: '9x4 0x5' }
+      - { series: 'leasehold_callers_went_without_total{job="leasehold",instance="east",reason="quota"}', values: '0x5 7x4' }
+      - { series: 'leasehold_callers_harmed{job="leasehold",instance="east",outcome="went_without",reason="quota"}', values: '_x6 7x4' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="LeaseholdCallersWentWithout",alertstate="firing"})
+        eval_time: 6m
+        exp_samples: [{ labels: '{}', value: 1 }]
+
+  - name: LeaseholdCallersUnknown while the counts of a leader stand still, or no node has any
+    interval: 10s
+    input_series:
+      - { series: 'leasehold_server_has_leader{job="leasehold",instance="east"}', values: '1x60' }
+      - { series: 'leasehold_callers_exact{job="leasehold",instance="east",outcome="went_without"}', values: '0x60' }
+      - { series: 'leasehold_callers_age_seconds{job="leasehold",instance="east"}', values: '_x12 2x11 2+10x17 2x18' }
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertname="LeaseholdCallersUnknown",alertstate="firing"}[10m])
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="LeaseholdCallersUnknown",alertstate="firing",severity="critical",job="leasehold"}', value: 16 }
+
+  - name: LeaseholdEnginesSilent by the leader's count, and without a leader until the next grant
+    interval: 10s
+    input_series:
+      - { series: 'leasehold_engines_silent_seconds{job="leasehold-1",instance="east"}', values: '0x5 5+10x50 0x9' }
+      - { series: 'leasehold_server_has_leader{job="leasehold-2",instance="west"}', values: '0x66' }
+      - { series: 'leasehold_isolated_set_open{job="leasehold-2",instance="west",set="spare"}', values: '1x66' }
+      - { series: 'leasehold_autonomy_left_seconds{job="leasehold-2",instance="west"}', values: 'Inf _x19 Inf _x19 Inf _x19 Inf' }
+      - { series: 'leasehold_checkouts_running{job="leasehold-2",instance="west"}', values: '9x5 0x60' }
+      - { series: 'leasehold_checkouts_expired_total{job="leasehold-2",instance="west"}', values: '0x5 9x60' }
+      - { series: 'leasehold_checkouts_granted_total{job="leasehold-2",instance="west"}', values: '9x55 10x10' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="LeaseholdEnginesSilent",alertstate="firing"})
+        eval_time: 9m
+        exp_samples: [{ labels: '{}', value: 2 }]
+      - { expr: 'ALERTS{severity="critical"}', eval_time: 10m, exp_samples: [] }
+
   - name: LeaseholdCallersWentWithout, once for the cluster, with its causes
     interval: 1m
     input_series:

@@ -5,7 +5,7 @@
 # warning: a fault or a risk. If it harms callers, a critical alert fires, too. Act today.
 # info: for planning.
 #
-# With alertmanager.yml, one incident is one page.
+# A missed page is worse than a second one, so an alert mutes another only if it proves the cause.
 #
 # A node makes a counter when it first counts, so `increase` alone misses the first event after a
 # start. Where one event is enough, `x unless x offset 15m` adds the counters that are new; after a
@@ -63,8 +63,9 @@ groups:
             or max by (job) (leasehold_ready) == 0
             or leasehold_without_service_seconds > 0
             or (
-              leasehold_denials_total{reason="cut_off"} > leasehold_denials_total{reason="cut_off"} offset 30s
-              or increase(leasehold_denials_total{reason="cut_off"}[5m]) > 0
+              leasehold_denials_total{reason=~"cut_off|exhausted|not_entitled|.*_ended|contact_lapsed"}
+              > leasehold_denials_total offset 30s
+              or increase(leasehold_denials_total{reason=~"cut_off|exhausted|not_entitled|.*_ended|contact_lapsed"}[5m]) > 0
               and on (job) ALERTS{alertname="LeaseholdNoService",alertstate="firing"}
             )
             and on (job, instance) max_over_time(leasehold_server_has_leader[1m]) == 0
@@ -86,14 +87,42 @@ groups:
         labels: { severity: critical }
         annotations:
           runbook: docs/troubleshooting.md#leaseholdengineslockedout
-          summary: "The engines of {{ $labels.client }} get no licenses, because their certificate has expired"
+          summary: "The engines of {{ $labels.client }} get no licenses, because their certificate has expired or was revoked"
           description: Give them a new certificate with the same name. They need no restart.
-      # Engines report their failures when such an outage is over. That is no new incident.
+      - alert: LeaseholdEnginesSilent
+        # Without a leader, nobody counts callers. Then the nodes' own numbers show that the last calls have expired.
+        expr: >-
+          group by (job) (
+            leasehold_engines_silent_seconds > 0
+            or max by (job) (leasehold_checkouts_running) == 0
+            and on (job) max by (job) (leasehold_server_has_leader) == 0
+            and on (job) instance:leasehold_isolated_set_open:unlimited
+            and on (job) (
+              sum by (job) (increase(leasehold_checkouts_expired_total[1m])) > 2
+              or ALERTS{alertname="LeaseholdEnginesSilent"} unless on (job) increase(leasehold_checkouts_granted_total[1m]) > 0
+            )
+          )
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/troubleshooting.md#leaseholdenginessilent
+          summary: "Engines of {{ $labels.job }} have fallen silent with running calls, and none has held a license since"
+          description: Check whether the engines run, and whether they can reach the nodes' port for engines.
+      - alert: LeaseholdCallersUnknown
+        # Without a leader, LeaseholdNoLeader or LeaseholdServingWithoutLeader says so.
+        expr: >-
+          group by (job) (leasehold_callers_exact and on (job, instance) leasehold_server_has_leader == 1)
+          unless on (job) leasehold_callers_age_seconds <= 20
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/troubleshooting.md#leaseholdcallersunknown
+          summary: "{{ $labels.job }} can't tell whether callers get licenses"
+          description: The leader does not count them, so harm to callers would page nobody. Look at its log, or restart it.
+      # Engines report their failures when an outage is over. That is no new incident, if the outage explains them all.
       - record: job:leasehold_ready:paged
         expr: >-
-          group by (job) (last_over_time(
-            ALERTS{alertname=~"LeaseholdNoService|LeaseholdEnginesLockedOut",alertstate="firing"}[150s]
-          ))
+          group by (job) (last_over_time(ALERTS{alertname="LeaseholdNoService",alertstate="firing"}[150s]))
+          unless on (job) leasehold_callers_harmed{reason!~"unreachable|cut_off|not_ready|expired|receipt_expired"}
       - record: job:leasehold_callers_went_without_total:max
         expr: max by (job) (sum by (job, instance) (leasehold_callers_went_without_total))
       - record: job:leasehold_calls_lost_license_total:max

@@ -15,13 +15,20 @@ SLOW_TESTS := $(SLOW_PROFILE) --run-ignored all
 MEASURED_TESTS := $(SLOW_TESTS) --no-capture
 # For suites whose figures the manual quotes.
 ON_RELEASE_BUILD := env LEASEHOLD_PROGRAM="$(CURDIR)/target/release/leasehold"
+# Runs tests in a network of their own, in which a node that is killed answers nothing.
+SILENTLY := env LEASEHOLD_TEST_SILENT_KILLS=1 unshare --net bash -c 'ip link set lo up && exec "$$@"' bash
 # Installations are tested with the release build, and an engine from the development build.
 INSTALLED_PROGRAMS := $(if $(PROGRAMS),,build test-programs)
 
 alerts: test-tools ## Each alert fires from the metrics of real nodes, and none in an ordinary week
 	$(STAGE) "alerts" scripts/tools/test-tools $(SLOW_TESTS) --test real alerts::
 
-pages: test-tools ## With Prometheus and Alertmanager: each incident is one page, and ordinary work is none
+silent: test-tools browser-packages programs ## The scenes of history, alerts, burst, commands and dashboard, with machines that fall silent; as root
+	$(STAGE) "silent machines" scripts/tools/test-tools $(SILENTLY) $(SLOW_TESTS) --test real \
+		--filterset 'test(/^(alerts|backups|burst|doctor|golden_status|operator_output|operators|prometheus|witness)::/)'
+	$(STAGE) "their dashboards" env LEASEHOLD_TEST_SILENT_KILLS=1 tests/system/dashboard/run --all -k 'incidents or matrix or one_address'
+
+pages: test-tools ## With Prometheus and Alertmanager: each harm to callers pages, and ordinary work does not; as root
 	$(STAGE) "pages" env PATH="$$PATH:$$(scripts/tools/prometheus --alertmanager)" $(SLOW_TESTS) --test real paging:: --test-threads 6 --success-output immediate
 
 arm64: programs ## Build the SDKs for arm64, too, and run the manual's C example under qemu-user

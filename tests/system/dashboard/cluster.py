@@ -75,6 +75,7 @@ class Node:
         self.site = SITES[number - 1]
         self.name = f"{self.site}-1"
         self.process = None
+        self.filter = None
         self.program = PROGRAMS / "leasehold"
         # Firewall rules can tell the packets of a process by its group.
         self.group = 60000 + number
@@ -101,6 +102,7 @@ class Node:
         (self.folder / "node.toml").write_text(text + TIMINGS)
 
     def start(self, *flags, environment=None):
+        self.power_on()
         command = [self.program, "serve", "--config", self.folder / "node.toml", *flags]
         with (self.folder / "log.txt").open("a") as log:
             self.process = subprocess.Popen(
@@ -116,7 +118,23 @@ class Node:
         self.process.wait(PATIENCE_S)
 
     def kill(self):
+        if os.environ.get("LEASEHOLD_TEST_SILENT_KILLS"):
+            self.power_off()
         self.stop(signal.SIGKILL)
+
+    def power_off(self) -> None:
+        """Drops all packets to and from the node's address, until it is started again."""
+        own, machine = (pathlib.Path(f"/proc/{pid}/ns/net").readlink() for pid in ("self", 1))
+        assert own != machine, "this needs a network of its own: use --all"
+        self.filter = f"inet off{self.process.pid}"
+        rules = f"""table {self.filter} {{ chain off {{ type filter hook input priority 0;
+            ip daddr {self.host} drop; ip saddr {self.host} drop; }}; }}"""
+        subprocess.run(["nft", rules], check=True)
+
+    def power_on(self) -> None:
+        if self.filter:
+            subprocess.run(["nft", f"delete table {self.filter}"], check=True)
+        self.filter = None
 
     def restart(self, **options):
         self.stop()

@@ -15,7 +15,7 @@ def test_lost_calls_come_first_with_their_client_and_reason(one_node, sign_in):
     person.sees_no("age counts from its arrival at its node")
     person.sees_all_well()
 
-    node.as_engine("checkout", "tts.unbought", holder="ivr-2", check=False)
+    node.as_engine("checkout", "asr.tier1=99999", holder="ivr-2", check=False)
     engine.die()
     # The receipt belongs to another client, so this renewal is denied for good.
     node.as_engine("renew", holder="ivr-2", input=engine.receipt, check=False)

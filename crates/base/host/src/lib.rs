@@ -9,24 +9,30 @@
 //! | [`run_on_new_thread`] | a disk that hangs |
 //! | [`runtime_with_reserved_threads`] | the limit of threads |
 //! | [`Watchdog`] | a loop of this process that hangs |
+//! | [`Progress`] | a machine that falls silent |
+//! | [`replace_file`] | a crash during a write |
 //! | [`DependencyHealth`] | a failure that stays unnoticed |
 //!
 //! Use tokio's `spawn_blocking` only for work that is needed to grant licenses, such as writing to
 //! the data disk. Other calls that hang would use up the threads that are reserved for this work.
 
 mod blocking;
+mod durable;
 mod health;
 mod line_writer;
 mod log;
+mod progress;
 mod resolver;
 mod watchdog;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use blocking::{run_on_new_thread, runtime_with_reserved_threads};
+pub use durable::replace_file;
 pub use health::{DependencyHealth, OperationGuard};
 pub use line_writer::{LineSink, LineWriter};
 pub use log::{DrainGuard, LogQueue};
+pub use progress::Progress;
 pub use resolver::{ConnectFailure, LookupError, Resolver};
 pub use watchdog::{LoopStall, Watchdog};
 

@@ -45,6 +45,7 @@ pub use certificates::source::{PemSource, explain_tilde, redacted};
 pub use connection::{ClientCertificate, Connection, PeerInfo, Socket};
 pub use connector::diagnosis::{TlsFault, UnverifiedCertificate};
 pub use connector::peer::{PeerConnectError, PeerConnector, PeerMismatch};
+pub use connector::progress::ProgressChannel;
 pub use connector::watched::{
     CertificateRejection, LastCertificateRejection, WatchedConnector, WatchedSocket,
 };

@@ -57,6 +57,8 @@ pub struct AccessReport {
 /// A client that was seen this shortly before its certificate ended is still running. Clients check
 /// their own certificate, so a node may never get to reject it.
 const STILL_RUNNING_S: u64 = 60;
+/// An SDK that is rejected tries again within this time.
+const KEEPS_TRYING_S: u64 = 20;
 /// Calls lapse up to one checkout lifetime after their engine's last connection. This is four times
 /// the default.
 const LAPSE_DELAY_S: u64 = 120;
@@ -78,12 +80,23 @@ impl SeenCertificate {
         self.is_in_use && !self.is_revoked && self.expiry.is_warning_due(self.last_use_s)
     }
 
-    /// Whether running clients can't connect, because the certificate has expired.
+    /// Whether running clients can't connect, because the certificate has expired or was revoked.
     #[must_use]
     pub fn locks_out(&self, now_s: u64) -> bool {
+        if self.is_revoked {
+            return self.rejected_from_s.is_some_and(|from_s| from_s < self.last_use_s)
+                && now_s <= self.last_use_s.saturating_add(KEEPS_TRYING_S);
+        }
         self.needs_renewal()
             && self.has_expired(now_s)
             && self.last_use_s.saturating_add(STILL_RUNNING_S) >= self.expiry.ends_s
+    }
+
+    /// When the certificate stops working, or did.
+    #[must_use]
+    pub fn usable_until_s(&self) -> u64 {
+        let revoked_s = self.rejected_from_s.filter(|_| self.is_revoked);
+        revoked_s.map_or(self.expiry.ends_s, |revoked_s| revoked_s.min(self.expiry.ends_s))
     }
 
     /// Why `client` could not reach the node at `at_s`, if this certificate was the cause.

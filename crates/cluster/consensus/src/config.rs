@@ -115,8 +115,7 @@ impl ConsensusConfig {
 /// Enough for more than a day, because an otherwise idle cluster writes one entry a second, which
 /// renews the nodes' leases.
 const RETAINED_ENTRIES: u64 = 100_000;
-/// The deadline for sending a snapshot. A snapshot has a few megabytes, which take up to a minute
-/// over the slowest connection in use.
+/// How long a snapshot may make no progress. That includes its installation at the peer.
 const SNAPSHOT_TIMEOUT_MS: u64 = 60_000;
 /// openraft purges the log only when it can delete at least this many entries.
 const PURGE_BATCH: u64 = 256;

@@ -26,6 +26,9 @@ pub struct CallerHealth {
     pub as_of_s: u64,
     /// Since when no node can grant a license. `None`: some node can, or none ever could.
     pub without_service_from_s: Option<u64>,
+    /// Since when no engine has held a license, after several have fallen silent with running calls.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub engines_silent_from_s: Option<u64>,
     /// Until these times, the numbers of callers who went without, and of lost calls, are not exact.
     denied_uncertain_until_s: u64,
     lost_uncertain_until_s: u64,
@@ -158,6 +161,7 @@ impl CallerHealth {
     }
 
     pub(crate) fn count_granted(&mut self, count: u64) {
+        self.engines_silent_from_s.take_if(|_| count > 0);
         if let Some(minute) = self.minutes.back_mut() {
             minute.granted = minute.granted.saturating_add(count);
         }
@@ -174,11 +178,11 @@ impl CallerHealth {
         if let Some(minute) = self.minutes.back_mut() {
             minute.abandoned += u64::from(call.is_abandoned);
         }
+        if !is_certain && !call.is_intended() {
+            self.mark_uncertain(call.failure, self.as_of_s);
+        }
         if call.is_harmless() {
             return false;
-        }
-        if !is_certain {
-            self.mark_uncertain(call.failure, self.as_of_s);
         }
         if is_counted {
             self.count_harmed(call);

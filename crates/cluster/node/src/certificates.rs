@@ -136,7 +136,8 @@ impl Certificates {
         });
         certificates.sort_by_key(|seen| {
             let has_clients = seen.connections > 0 || seen.locks_out(now_s);
-            (!seen.needs_renewal(), !has_clients, !seen.is_for_engines(), seen.expiry.ends_s)
+            let is_urgent = seen.needs_renewal() || seen.locks_out(now_s);
+            (!is_urgent, !has_clients, !seen.is_for_engines(), seen.expiry.ends_s)
         });
         certificates.truncate(CERTIFICATES_MAX);
         let rotation_state = |callers| self.issuer.as_ref()?.rotation_state(callers);

@@ -2,14 +2,12 @@
 //! ledger, answers surveys, and is saved in the data directory.
 
 use std::collections::BTreeSet;
-use std::fs::OpenOptions;
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leasehold_actor::{BoxError, CancellationToken};
-use leasehold_host::run_on_new_thread;
+use leasehold_host::{replace_file, run_on_new_thread};
 use leasehold_ledger::id::NodeId;
 use leasehold_transport::{ClientRegistry, unix_now_s};
 use leasehold_types::client_certificate::{CertificateId, SeenCertificate};
@@ -133,19 +131,10 @@ impl RegistryTask {
         self.context.clients.list().into_iter().filter(|seen| !seen.is_for_engines()).collect()
     }
 
-    /// The file is not synced, because it decides nothing, and a sync would delay those of the log.
     async fn save(&self, list: Vec<SeenCertificate>) {
         let file = self.file.clone();
         let write = run_on_new_thread("certificates", move || {
-            let temporary = file.with_extension("new");
-            let mut opened = OpenOptions::new()
-                .write(true)
-                .create(true)
-                .truncate(true)
-                .mode(0o600)
-                .open(&temporary)?;
-            opened.write_all(&serde_json::to_vec(&list)?)?;
-            std::fs::rename(temporary, file)
+            replace_file(&file, &serde_json::to_vec(&list)?, 0o600)
         });
         if let Err(error) = write.await.flatten() {
             tracing::warn!(%error, file = %self.file.display(), "the list of client certificates can't be saved");

@@ -30,6 +30,8 @@ pub enum Dependency {
     Threads,
     /// The record of unlimited units.
     Autonomy,
+    /// The path to the leader. It is failing while the node loses a leader again and again that stays in office.
+    Network,
 }
 
 /// The cause of each failure, by [`Dependency::name`]. Nodes send this to the leader, so it may
@@ -41,7 +43,7 @@ pub type DependencyFailures = BTreeMap<ShortText, ShortText>;
 pub struct Dependencies(Arc<Mutex<Vec<(Dependency, DependencyHealth)>>>);
 
 impl Dependency {
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::Resolver,
         Self::Log,
         Self::AuditFile,
@@ -57,6 +59,7 @@ impl Dependency {
         Self::OpenFiles,
         Self::Threads,
         Self::Autonomy,
+        Self::Network,
     ];
 
     /// The value of the label `dependency`.
@@ -87,6 +90,7 @@ impl Dependency {
             Self::Browsers => ("browsers", "rejects connections to its dashboard"),
             Self::OpenFiles => ("open_files", "can't open files or connections"),
             Self::Threads => ("threads", "can't start threads"),
+            Self::Network => ("network", "loses its leader again and again"),
             Self::Autonomy => (
                 "autonomy",
                 "can't write to its data directory. It keeps serving, but don't restart it before that is repaired",

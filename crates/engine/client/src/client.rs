@@ -34,6 +34,9 @@ pub struct Client {
     engine_version: SharedEngineVersion,
 }
 
+/// Ten years, so that no deadline overflows.
+const LONGEST_WAIT_MS: u64 = 10 * 365 * 86_400_000;
+
 /// Options of a checkout, in addition to its features.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckoutOptions {
@@ -207,6 +210,29 @@ impl Client {
         features: &[(&str, u64)],
         options: CheckoutOptions,
     ) -> Result<Guard, CheckoutError> {
+        self.request_checkout(tenant, features, options, false).await
+    }
+
+    /// For `leasehold run`: like [`Client::checkout_for`], but the wait may have any length, and outlasts
+    /// each denial that may pass. All attempts have one request id, so the cluster counts one caller.
+    #[doc(hidden)]
+    pub async fn wait_for_license(
+        &self,
+        tenant: &str,
+        features: &[(&str, u64)],
+        options: CheckoutOptions,
+    ) -> Result<Guard, CheckoutError> {
+        let wait_ms = options.wait_ms.min(LONGEST_WAIT_MS);
+        self.request_checkout(tenant, features, CheckoutOptions { wait_ms, ..options }, true).await
+    }
+
+    async fn request_checkout(
+        &self,
+        tenant: &str,
+        features: &[(&str, u64)],
+        options: CheckoutOptions,
+        is_patient: bool,
+    ) -> Result<Guard, CheckoutError> {
         let to_line = |(feature, units): &(&str, u64)| CheckoutLine {
             feature: (*feature).to_owned(),
             units: *units,
@@ -219,7 +245,7 @@ impl Client {
         let tenant = tenant.to_owned();
         let (pending, reply) = PendingCheckout::new(&self.releases);
         // Backpressure: if the mailbox is full, the checkout fails at once instead of waiting.
-        match self.requests.try_send(ClientRequest::Checkout { tenant, terms, reply }) {
+        match self.requests.try_send(ClientRequest::Checkout { tenant, terms, is_patient, reply }) {
             Ok(()) => pending.wait().await,
             Err(TrySendError::Full(_)) => Err(CheckoutError::Overloaded { most: MAILBOX_CAPACITY }),
             Err(TrySendError::Closed(_)) => Err(CheckoutError::Stopped),

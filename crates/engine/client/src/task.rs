@@ -49,7 +49,7 @@ const INPUTS_PER_TURN_MAX: usize = 512;
 /// A message from a `Client` handle, with the channel for its reply.
 #[derive(Debug)]
 pub(crate) enum ClientRequest {
-    Checkout { tenant: String, terms: CheckoutTerms, reply: CheckoutReply },
+    Checkout { tenant: String, terms: CheckoutTerms, is_patient: bool, reply: CheckoutReply },
     PlanCheck { reply: oneshot::Sender<CheckPlan> },
     Flush { reply: oneshot::Sender<bool> },
     Status { reply: oneshot::Sender<ClientStatus> },
@@ -208,13 +208,20 @@ impl ClientTask {
         self.dispatch_notices();
     }
 
-    fn start_checkout(&mut self, tenant: String, terms: CheckoutTerms, reply: CheckoutReply) {
+    fn start_checkout(
+        &mut self,
+        tenant: String,
+        terms: CheckoutTerms,
+        is_patient: bool,
+        reply: CheckoutReply,
+    ) {
         if reply.is_abandoned() {
             return;
         }
         let lines = terms.lines.clone();
         let tenant = self.valid_or_empty(tenant);
-        let Some(key) = self.machine.checkout_for(self.clock.now(), tenant, terms) else {
+        let Some(key) = self.machine.start_checkout(self.clock.now(), tenant, terms, is_patient)
+        else {
             return reply.send(Err(CheckoutError::Overloaded { most: MAX_PENDING_CHECKOUTS }));
         };
         if reply.set_key(key) {
@@ -251,8 +258,8 @@ impl ClientTask {
 
     fn handle_request(&mut self, request: ClientRequest) {
         match request {
-            ClientRequest::Checkout { tenant, terms, reply } => {
-                self.start_checkout(tenant, terms, reply)
+            ClientRequest::Checkout { tenant, terms, is_patient, reply } => {
+                self.start_checkout(tenant, terms, is_patient, reply)
             }
             ClientRequest::PlanCheck { reply } => {
                 let _ = reply.send(self.nodes.plan_check(self.machine.router().order()));

@@ -5,9 +5,10 @@
 //! alerts. The rules about nodes and units are in [`crate::concerns`].
 
 use leasehold_display::{
-    describe_caller_window, describe_harmed_calls, describe_isolated_service,
-    describe_isolation_limits, describe_outage, describe_present_outage, describe_recent_callers,
-    format_count, harmed_calls_advice, to_sentence,
+    SILENT_ENGINES_ADVICE, describe_caller_window, describe_harmed_calls,
+    describe_isolated_service, describe_isolation_limits, describe_lockout, describe_outage,
+    describe_present_outage, describe_recent_callers, format_count, harmed_calls_advice,
+    to_sentence,
 };
 use leasehold_pages::{Button, Concern, Tone};
 use leasehold_wire::v1::{self, CallerCondition};
@@ -69,7 +70,23 @@ pub(crate) fn recent_concerns(overview: &ClusterOverview) -> Vec<(Subject, Conce
         let advice = "Check the nodes' leases, drained sites, the contract and the vendor contact.";
         concerns.push((Subject::Service, Concern::new(Tone::Bad, what, advice)));
     }
+    concerns.extend(expiry_concern(callers).map(|concern| (Subject::Other, concern)));
     concerns
+}
+
+/// The nodes can't tell whether the engines of expired checkouts still have callers.
+fn expiry_concern(callers: &v1::CallerStatus) -> Option<Concern> {
+    let (tone, what) = if callers.engines_silent_for_s.is_some() {
+        (Tone::Bad, describe_lockout(callers)?)
+    } else if callers.abandoned > callers.lost_license.unwrap_or_default().count {
+        let checkouts = format_count(callers.abandoned, "checkout");
+        let window = describe_caller_window(callers);
+        (Tone::Warn, format!("{window}, {checkouts} expired without a check-in"))
+    } else {
+        return None;
+    };
+    let concern = Concern::new(tone, to_sentence(&what), SILENT_ENGINES_ADVICE);
+    Some(concern.with_buttons([Button::link("Denials", "/denials")]))
 }
 
 /// Callers who found a feature exhausted belong to that incident. Lost calls always get their own.

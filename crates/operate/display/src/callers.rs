@@ -72,14 +72,27 @@ pub fn describe_caller_window(callers: &v1::CallerStatus) -> String {
     format!("in the last {}", format_count(callers.window_s / 60, "minute"))
 }
 
-/// Names the engines that can't connect, whose callers no node can count.
+/// Names the engines that don't reach the nodes, whose callers no node can count.
 #[must_use]
 pub fn describe_lockout(callers: &v1::CallerStatus) -> Option<String> {
     let clients = format_list(&callers.locked_out_clients);
-    (!clients.is_empty()).then(|| {
-        format!("the engines of {clients} get no licenses, because their certificate has expired")
+    if !clients.is_empty() {
+        return Some(format!(
+            "the engines of {clients} get no licenses, because their certificate has expired or was revoked"
+        ));
+    }
+    let for_s = callers.engines_silent_for_s?;
+    (callers.condition() == CallerCondition::Failing).then(|| {
+        format!(
+            "engines have fallen silent with running calls, and none has held a license for {}",
+            format_seconds(for_s)
+        )
     })
 }
+
+/// What an operator can do about checkouts that have expired.
+pub const SILENT_ENGINES_ADVICE: &str =
+    "Check whether the engines run, and whether they can reach the nodes' port for engines.";
 
 /// The totals of the last minutes in one sentence, or why they are not known.
 #[must_use]

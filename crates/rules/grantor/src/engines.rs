@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use leasehold_ledger::id::{ClientId, EngineId, ShortText, SiteName};
 use leasehold_ledger::policy::EngineFilter;
 use leasehold_ledger::time::Moment;
+use leasehold_messages::activity::CallKey;
 use leasehold_types::limits::WAIT_MS_MAX;
 
 use crate::Grantor;
@@ -190,6 +191,23 @@ impl EngineTable {
                     && now.since(entry.last_request_at) <= within_ms
             })
             .map(|entry| entry.process.key.address)
+    }
+
+    /// A fingerprint of the process, which is the same at all nodes, if it has sent no request for `silence_ms`.
+    pub(crate) fn silent_process(
+        &self,
+        now: Moment,
+        slot: EngineSlot,
+        silence_ms: u64,
+    ) -> Option<CallKey> {
+        let entry = self.entries.get(slot.index()?)?.as_ref()?;
+        let EngineKey { address, instance, .. } = entry.process.key;
+        let id = match (instance, address) {
+            (Some(instance), _) => instance.0,
+            (None, IpAddr::V4(address)) => address.to_ipv6_mapped().octets(),
+            (None, IpAddr::V6(address)) => address.octets(),
+        };
+        (now.since(entry.last_request_at) > silence_ms).then(|| CallKey::from_bytes(id))
     }
 
     pub(crate) fn touch(&mut self, now: Moment, slot: EngineSlot) {

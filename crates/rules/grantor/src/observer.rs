@@ -76,17 +76,20 @@ impl Grantor {
             .filter(|call| call.is_abandoned)
             .filter_map(|call| call.address)
             .collect();
-        // An engine that has crashed has been silent for two thirds of the TTL by now.
-        let alive_within_ms = self.catalog.timings().checkout_ttl_ms / 2;
         if !abandoned.is_empty()
             && self
                 .observed
                 .engines
-                .plain_addresses(now, alive_within_ms)
+                .plain_addresses(now, self.engine_silence_ms())
                 .any(|address| abandoned.contains(&address))
         {
             self.mark_counts_uncertain(now);
         }
+    }
+
+    /// An engine that has crashed has been silent for two thirds of the TTL when its first checkout expires.
+    fn engine_silence_ms(&self) -> u64 {
+        self.catalog.timings().checkout_ttl_ms / 2
     }
 
     fn mark_counts_uncertain(&mut self, now: Moment) {
@@ -460,7 +463,9 @@ impl Grantor {
         }
         let evidence = Evidence::Unconfirmed;
         let call = self.lost_call(now, id.into(), engine, &checkout.lines);
-        let call = CallRecord { tenant: self.tenant_of(client, tag), rule, ..call };
+        let silent_process =
+            self.observed.engines.silent_process(now.steady, engine, self.engine_silence_ms());
+        let call = CallRecord { tenant: self.tenant_of(client, tag), rule, silent_process, ..call };
         // Only the leader knows whether the call has continued elsewhere, so this is not listed yet.
         self.observed
             .activity
@@ -536,6 +541,7 @@ impl Grantor {
             rule: None,
             is_below_limit: false,
             is_abandoned: false,
+            silent_process: None,
         }
     }
 }

@@ -23,6 +23,7 @@ use crate::engine_log::log_engines_to;
 use crate::namespaces::party_address;
 use crate::network::ClusterNetwork;
 use crate::operator::production_sets;
+use crate::power::are_kills_silent;
 use crate::process::leasehold_program;
 use crate::settings::{ClusterSettings, NetworkMode};
 
@@ -33,7 +34,9 @@ pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// directory with all logs stays on disk.
 #[derive(Debug)]
 pub struct Cluster {
-    processes: ClusterProcesses,
+    pub(crate) processes: ClusterProcesses,
+    /// The last process of each node whose machine is off.
+    pub(crate) powered_off: BTreeMap<u64, u32>,
     /// The directory, ports and configuration of each node, by node id.
     layouts: BTreeMap<u64, NodeLayout>,
     /// The command prefix of each node that has one: see [`Cluster::set_launcher`].
@@ -89,6 +92,7 @@ impl Cluster {
         log_engines_to(&processes.path().join("engines.log"));
         Self {
             processes,
+            powered_off: BTreeMap::new(),
             layouts: BTreeMap::new(),
             launchers: BTreeMap::new(),
             program: leasehold_program(),
@@ -242,6 +246,7 @@ impl Cluster {
     /// # Panics
     /// If the program can't be run.
     pub fn start_node_with(&mut self, id: u64, arguments: &[&str]) {
+        self.power_on(id);
         let layout = self.layout(id);
         let mut launcher = self.namespace_launcher(id);
         launcher.extend(self.launchers.get(&id).into_iter().flatten().cloned());
@@ -300,6 +305,9 @@ impl Cluster {
     /// # Panics
     /// If the node does not run.
     pub fn kill_9(&mut self, id: u64) {
+        if are_kills_silent() {
+            return self.power_off(id);
+        }
         self.processes.kill(id).expect("a running node");
     }
 
@@ -331,6 +339,10 @@ fn validity_for_years(years: u32) -> ValidityPeriod {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
+        // Other tests may get these ports.
+        for id in Vec::from_iter(self.powered_off.keys().copied()) {
+            self.power_on(id);
+        }
         if std::thread::panicking() {
             print_log_directory(self.processes.keep_directory());
         }

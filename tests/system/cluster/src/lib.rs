@@ -35,6 +35,7 @@ mod network;
 mod operator;
 pub mod phone_lines;
 mod policy;
+mod power;
 mod process;
 mod release;
 mod settings;

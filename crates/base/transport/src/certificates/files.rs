@@ -259,11 +259,7 @@ impl CredentialReader {
         if !has_folder || std::fs::read(copy).is_ok_and(|saved| saved == *lists) {
             return;
         }
-        // Write and rename, so that the copy is replaced atomically.
-        let temporary = copy.with_extension("new");
-        let written =
-            std::fs::write(&temporary, lists).and_then(|()| std::fs::rename(&temporary, copy));
-        if let Err(error) = written {
+        if let Err(error) = leasehold_host::replace_file(copy, lists, 0o666) {
             tracing::warn!(
                 target: crate::SDK_LOG_TARGET,
                 %error, copy = %copy.display(),

@@ -7,6 +7,7 @@
 
 pub(crate) mod diagnosis;
 pub(crate) mod peer;
+pub(crate) mod progress;
 pub(crate) mod verified;
 pub(crate) mod watched;
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt};
+use leasehold_host::Progress;
 use leasehold_ledger::id::NodeId;
 use leasehold_wire::internal::v1::raft_client::RaftClient;
 use leasehold_wire::internal::v1::{Header, SnapshotChunk};
@@ -324,8 +325,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let description = codec::encode(&description).map_err(|error| NetworkError::new(&error))?;
         let in_flight = call.health.start_rpc(RaftRpcKind::Other, snapshot.snapshot.len());
         let chunks = split_snapshot(call.header.clone(), description, snapshot.snapshot);
-        let rpc = call.client.snapshot(stream::iter(chunks));
-        let rpc = tokio::time::timeout(call.timeout, rpc);
+        let progress = Progress::default();
+        let sent = progress.clone();
+        let chunks = chunks.inspect(move |chunk| sent.record(chunk.content.len()));
+        let rpc = progress.limit(call.timeout, call.client.snapshot(stream::iter(chunks)));
         tokio::select! {
             biased;
             closed = cancel => Err(closed.into()),

@@ -25,9 +25,9 @@ pub use leasehold_types::certificate::{ExpectedPeer, PeerCertificate, WrongCerti
 use leasehold_wire::internal::v1::Header;
 use tonic::body::Body;
 use tonic::codegen::{StdError, http};
-use tonic::transport::{Channel, Endpoint};
-use tower::ServiceExt;
+use tonic::transport::Endpoint;
 use tower::util::BoxCloneSyncService;
+use tower::{Service, ServiceExt};
 
 pub(crate) use self::authenticator::{
     LocalNodeIdentity, MemberRecord, PeerAuthenticator, ReceiverRole,
@@ -59,7 +59,18 @@ pub type PeerChannelFactory =
 
 /// Wraps a tonic channel as a [`PeerGrpcChannel`].
 #[must_use]
-pub fn box_channel(channel: Channel) -> PeerGrpcChannel {
+pub fn box_channel<Channel>(channel: Channel) -> PeerGrpcChannel
+where
+    Channel: Service<
+            http::Request<Body>,
+            Response = http::Response<Body>,
+            Error = tonic::transport::Error,
+            Future: Send,
+        > + Clone
+        + Send
+        + Sync
+        + 'static,
+{
     BoxCloneSyncService::new(channel.map_err(to_channel_error))
 }
 

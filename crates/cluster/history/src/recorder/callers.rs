@@ -8,7 +8,8 @@
 //! | the engine reports that it gave up | went without |
 //! | one denial that concerns only its node, while other nodes serve | unknown: the engine may have asked again under another id |
 //! | a renewal is refused, or the engine reports a lapse | lost its license |
-//! | a checkout expires | abandoned, unless its engine misses the license later |
+//! | a checkout expires | abandoned, unless its engine misses the license later, or several fall silent (`patterns.rs`) |
+//! | a few callers want a feature that the cluster has never had | listed, but not counted |
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -22,6 +23,8 @@ use leasehold_types::limits::WAIT_MS_MAX;
 use serde::{Deserialize, Serialize};
 
 use super::double_grants::GRANT_TIME_PRECISION_MS;
+use super::patterns::{SilentEngines, Typos};
+use crate::ClusterRoster;
 
 /// The wait after a final denial, for the grant of a hedged request or the report of a lapse.
 const FINAL_WINDOW_MS: u64 = 2_000;
@@ -48,6 +51,8 @@ pub(crate) struct CallerTracker {
     remembered_order: VecDeque<(u64, Remembered)>,
     /// Grants and verdicts from before this time are not known.
     memory_from_ms: u64,
+    silent_engines: SilentEngines,
+    typos: Typos,
     verdicts: Vec<Verdict>,
 }
 
@@ -189,7 +194,7 @@ impl CallerTracker {
     }
 
     /// Decides the callers that are due, and returns all verdicts since the last call.
-    pub(crate) fn take_verdicts(&mut self, now_ms: u64) -> Vec<Verdict> {
+    pub(crate) fn take_verdicts(&mut self, now_ms: u64, roster: &ClusterRoster) -> Vec<Verdict> {
         self.match_earlier_grants();
         self.waiting_until_ms
             .retain(|_, until_ms| now_ms < until_ms.saturating_add(FINAL_WINDOW_MS));
@@ -202,7 +207,23 @@ impl CallerTracker {
             self.settle(now_ms, caller.call, outcome, caller.is_conclusive);
         }
         self.forget(now_ms);
-        std::mem::take(&mut self.verdicts)
+        let mut verdicts = Vec::new();
+        for verdict in std::mem::take(&mut self.verdicts) {
+            if !verdict.is_counted || !roster.may_be_typo(&verdict.call) {
+                verdicts.push(verdict);
+                continue;
+            }
+            let counted = self.typos.add(now_ms, verdict.call.clone()).into_iter();
+            let is_certain = verdict.is_certain;
+            verdicts.push(Verdict { is_counted: false, is_certain: true, ..verdict });
+            verdicts.extend(counted.map(|call| Verdict { call, is_counted: true, is_certain }));
+        }
+        verdicts
+    }
+
+    /// Whether the checkouts of several engine processes have just expired.
+    pub(crate) fn have_engines_fallen_silent(&self, now_ms: u64) -> bool {
+        self.silent_engines.has_incident(now_ms)
     }
 
     fn on_denied(&mut self, at_ms: u64, call: CallRecord, evidence: Evidence, has_service: bool) {
@@ -247,13 +268,21 @@ impl CallerTracker {
             return;
         }
         if is_expiry && call.rule.is_none() {
-            let call = CallRecord { is_abandoned: true, ..call };
-            return self.verdicts.push(Verdict { call, is_counted: true, is_certain: true });
+            return self.on_expired(at_ms, call);
         }
         let age_ms = if let Evidence::Reported { age_ms } = evidence { age_ms } else { 0 };
         let is_remembered = at_ms.saturating_sub(age_ms) >= self.memory_from_ms;
         let is_certain = is_remembered && evidence != Evidence::Unconfirmed;
         self.settle(at_ms, call, CallOutcome::LostLicense, is_certain);
+    }
+
+    /// No expiry is certain: the engine may have crashed, or may be cut off with its call.
+    fn on_expired(&mut self, at_ms: u64, call: CallRecord) {
+        let abandoned = CallRecord { is_abandoned: true, ..call.clone() };
+        self.verdicts.push(Verdict { call: abandoned, is_counted: true, is_certain: false });
+        for lost in self.silent_engines.add(at_ms, call) {
+            self.settle(at_ms, lost, CallOutcome::LostLicense, false);
+        }
     }
 
     /// Finds grants that came before the denial was read: those of hedged requests, and those for

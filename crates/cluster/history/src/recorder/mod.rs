@@ -18,6 +18,7 @@ pub(crate) mod callers;
 mod double_grants;
 mod entries;
 mod feed;
+mod patterns;
 pub(crate) mod roster;
 mod second;
 pub(crate) mod shortage;

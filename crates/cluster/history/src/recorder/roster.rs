@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use leasehold_ledger::Ledger;
 use leasehold_ledger::id::{Epoch, FeatureId, NodeId, PoolId, SiteName};
+use leasehold_messages::DenialKind;
+use leasehold_messages::activity::CallRecord;
 use leasehold_types::entitlement::SetKind;
 
 #[derive(Clone, Debug, Default)]
@@ -13,6 +15,7 @@ pub struct ClusterRoster {
     pub(crate) features: BTreeMap<PoolId, FeatureId>,
     /// Each licensed feature, with its units in the production sets whose contract runs.
     pub(crate) bought: BTreeMap<FeatureId, u64>,
+    pub(crate) former_features: BTreeSet<FeatureId>,
     /// The most units of each pool that can be in use. It lacks pools that the vendor has reduced
     /// below what running calls still hold.
     pub(crate) max_units: BTreeMap<PoolId, u64>,
@@ -60,6 +63,7 @@ impl ClusterRoster {
         Self {
             max_units: bounded.map(|(id, pool)| (*id, pool.spec.entitled.get())).collect(),
             bought,
+            former_features: ledger.usage().removed_features().clone(),
             burst_pools: burst.map(|(id, _)| *id).collect(),
             bought_beside_burst,
             has_policy: !ledger.policy().is_empty(),
@@ -67,6 +71,16 @@ impl ClusterRoster {
             features: pools.map(|(id, pool)| (*id, pool.spec.feature.clone())).collect(),
             checkout_hold_ms: ledger.timings().map_or(0, |timings| timings.unfreeze_after_ms()),
         }
+    }
+
+    /// Whether the caller was denied a feature that the cluster has never had.
+    pub(crate) fn may_be_typo(&self, call: &CallRecord) -> bool {
+        let is_new = |feature: &FeatureId| {
+            !self.bought.contains_key(feature) && !self.former_features.contains(feature)
+        };
+        call.reason == Some(DenialKind::NotEntitled)
+            && call.rule.is_none()
+            && call.counted_feature().is_some_and(is_new)
     }
 
     pub(crate) fn is_leased(&self, node: NodeId) -> bool {

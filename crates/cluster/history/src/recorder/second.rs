@@ -150,7 +150,7 @@ impl HistoryRecorder {
         let is_frozen_by_stop = second * 1_000
             < state.stops.last_ms + roster.checkout_hold_ms + RETRY_WINDOW_MS
             && state.health.uncertain_until_s(CallFailure::LostLicense) <= second;
-        for mut verdict in self.callers.take_verdicts((second + 1) * 1_000) {
+        for mut verdict in self.callers.take_verdicts((second + 1) * 1_000, roster) {
             verdict.call.is_below_limit &= !is_frozen_by_stop;
             let is_harmed = state.health.count_verdict(&verdict);
             let Verdict { call, is_counted, .. } = verdict;
@@ -172,6 +172,11 @@ impl HistoryRecorder {
                 }
             }
             self.verdicts.entry(call.failure).or_default().insert(Arc::new(call));
+        }
+        if sums.in_use().any(|(_, units)| units > 0) {
+            state.health.engines_silent_from_s = None;
+        } else if self.callers.have_engines_fallen_silent(second * 1_000) {
+            state.health.engines_silent_from_s.get_or_insert(second);
         }
         let is_uncertain = |failure| u64::from(second < state.health.uncertain_until_s(failure));
         record.callers.recorded_s += 1;

@@ -244,6 +244,7 @@ mod tests {
             rule: None,
             is_below_limit: false,
             is_abandoned: false,
+            silent_process: None,
         }
     }
 }

@@ -1,7 +1,6 @@
 //! Keeps operators from waiting for a node that is frozen, or whose packets are dropped.
 //!
-//! Such a node refuses nothing, so each request to it would take its whole timeout. Once the
-//! connection is lost, requests even queue for one attempt to connect after the other. The timeout
+//! Such a node refuses nothing, so each request to it would take its whole timeout. The timeout
 //! can't be short, because a healthy node may need seconds for a large answer. So a request is given
 //! up early only on two signs together: the node's heartbeat is overdue, and it ignores a probe. A
 //! fenced node, or one without a leader, has no heartbeats but answers the probe.
@@ -10,15 +9,15 @@ use std::time::Duration;
 
 use leasehold_ledger::id::NodeId;
 use leasehold_ledger::time::Moment;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::NodeResponses;
 use crate::actors::node_context::NodeContext;
 
 /// Most requests are answered before the first check, and so cause no probe.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// Twice a round trip between continents. Unlike a request's timeout, it includes connecting.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The pause after a probe that was answered.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 impl NodeContext {
     /// Like [`NodeContext::fan_out`], for a person who waits and is told which nodes are missing.
@@ -47,9 +46,8 @@ impl NodeContext {
         loop {
             sleep(CHECK_INTERVAL).await;
             if self.is_heartbeat_overdue(node) {
-                let probe = timeout(PROBE_TIMEOUT, self.peers.probe(node)).await;
-                if matches!(probe, Ok(Ok(_))) {
-                    sleep(PROBE_TIMEOUT).await;
+                if self.peers.probe(node).await.is_ok() {
+                    sleep(PROBE_INTERVAL).await;
                 } else if self.is_heartbeat_overdue(node) {
                     return;
                 }

@@ -37,6 +37,7 @@ use tokio::runtime::Handle;
 use tonic::{Request, Status};
 
 use super::connect::Dialer;
+use super::deadline::send_with_deadline;
 use super::node_reports::{self, ReplicationLag};
 use super::tenant_use::ClusterTenantUse;
 use super::{MAX_RESPONSE_BYTES, MembershipChange, decode, encode};
@@ -110,6 +111,10 @@ impl PeerError {
     #[must_use]
     pub fn is_removal(&self) -> bool {
         matches!(self, Self::Call { status, .. } if is_node_removed_status(status))
+    }
+
+    pub(crate) fn is_timeout(&self) -> bool {
+        matches!(self, Self::Call { status, .. } if status.code() == tonic::Code::DeadlineExceeded)
     }
 
     /// Whether the node runs an older release, which does not know the request.
@@ -515,7 +520,7 @@ impl Peers {
     }
 
     /// Sends one request to another node. `build_request` builds the request around the header, and
-    /// `send` sends it and reads the response.
+    /// `send` sends it and reads the response. `timeout` includes the time to connect.
     pub(super) async fn call<Message, Answer, Sending: Future<Output = Result<Answer, Status>>>(
         &self,
         node: NodeId,
@@ -525,9 +530,8 @@ impl Peers {
     ) -> Result<Answer, PeerError> {
         let header = self.consensus.header_for(node).ok_or(PeerError::NoCluster)?;
         let failed = |status| PeerError::Call { node, status };
-        let mut request = Request::new(build_request(Some(header)).map_err(failed)?);
-        request.set_timeout(timeout);
-        send(request).await.map_err(failed)
+        let message = build_request(Some(header)).map_err(failed)?;
+        send_with_deadline(timeout, message, send).await.map_err(failed)
     }
 
     fn allocator_client(

@@ -8,7 +8,7 @@ use std::time::Duration;
 use leasehold_consensus::{
     ExpectedPeer, PeerChannelError, PeerChannelFactory, PeerGrpcChannel, box_channel,
 };
-use leasehold_transport::{Connector, PeerConnectError, PeerConnector, TlsFault};
+use leasehold_transport::{Connector, PeerConnectError, PeerConnector, ProgressChannel, TlsFault};
 use tokio::time::timeout;
 use tonic::codegen::StdError;
 use tonic::transport::{Endpoint, Error};
@@ -72,7 +72,8 @@ impl Dialer {
                     connector.clone().with_timeout(CONNECT_TIMEOUT),
                     expected,
                 );
-                Ok(box_channel(endpoint(address)?.connect_with_connector_lazy(connector)))
+                let channel = endpoint(address)?.connect_with_connector_lazy(connector);
+                Ok(box_channel(ProgressChannel::new(channel, None)))
             }
             Self::InProcess(dial) => Ok(dial(address)),
         }

@@ -16,6 +16,7 @@
 mod client;
 mod connect;
 mod copies;
+mod deadline;
 mod describe;
 pub mod node_reports;
 pub mod pool_use;

@@ -15,10 +15,10 @@ use leasehold_ledger::id::NodeId;
 use leasehold_wire::internal::v1::CallBackRequest;
 use leasehold_wire::internal::v1::membership_client::MembershipClient;
 use tokio::time::{Instant, MissedTickBehavior};
-use tonic::Request;
 
 use super::Peers;
 use super::client::PeerLane;
+use super::deadline::send_with_deadline;
 
 /// How often to look for new members, and for pings that are due.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -26,8 +26,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a failed ping.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// For the answer to a ping, from the moment at which the connection is open.
-const PING_TIMEOUT: Duration = Duration::from_secs(2);
+/// For a connection, and the answer to a ping.
+const PING_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl Peers {
     /// Keeps the connections for leases open. This must run on the dedicated thread of the actor
@@ -86,7 +86,6 @@ fn failover_peers(
 /// Sends a request that changes nothing. Returns the node, and whether it has answered.
 async fn ping(node: NodeId, channel: Option<PeerGrpcChannel>) -> (NodeId, bool) {
     let Some(channel) = channel else { return (node, false) };
-    let mut request = Request::new(CallBackRequest::default());
-    request.set_timeout(PING_TIMEOUT);
-    (node, MembershipClient::new(channel).call_back(request).await.is_ok())
+    let send = async |request| MembershipClient::new(channel).call_back(request).await;
+    (node, send_with_deadline(PING_TIMEOUT, CallBackRequest::default(), send).await.is_ok())
 }

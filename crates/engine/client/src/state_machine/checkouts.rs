@@ -12,6 +12,7 @@
 //! * **Deadlines.** A retry outlives its caller's deadline, so that the client can check in a late
 //!   grant. After an outage, many callers reach their deadlines just as the nodes grant again.
 
+use leasehold_types::limits::WAIT_MS_MAX;
 use leasehold_wire::v1;
 
 use super::session::{AskingStage, Hedge, Session, SessionStage, SessionUsage};
@@ -113,7 +114,10 @@ impl ClientMachine {
         let session = self.sessions.get(&key)?;
         let SessionStage::Asking(asking) = &session.stage else { return None };
         let may_wait = self.links[node].waiting_count < WAITING_STREAMS_MAX;
-        let wait_ms = if may_wait { asking.wait_left_ms(now_ms, &session.terms) } else { 0 };
+        let mut wait_ms = if may_wait { asking.wait_left_ms(now_ms, &session.terms) } else { 0 };
+        if asking.is_patient {
+            wait_ms = wait_ms.min(WAIT_MS_MAX);
+        }
         let mut timeout_ms = self.timeouts.call_ms + wait_ms;
         if !asking.has_error() {
             // The caller gets this request's error, which names the node.

@@ -39,10 +39,11 @@ impl ClientMachine {
             self.router.set_state(now_ms, rpc.node, NodeState::Refusing);
         }
         session.set_next_attempt(now_ms + pause_ms);
+        let may_pass = verdict == CheckoutVerdict::DeniedEverywhere && denial.retry_after_ms > 0;
         match &mut session.stage {
             // The caller is willing to wait longer than the node has let it.
             SessionStage::Asking(asking)
-                if denial.is_shortage()
+                if (denial.is_shortage() || (asking.is_patient && may_pass))
                     && asking.wait_left_ms(now_ms, &session.terms) >= WAIT_LEFT_MS_MIN =>
             {
                 // After a wait in the node's queue, the pause has passed already.

@@ -264,6 +264,17 @@ impl ClientMachine {
         tenant: String,
         terms: CheckoutTerms,
     ) -> Option<CheckoutKey> {
+        self.start_checkout(now_ms, tenant, terms, false)
+    }
+
+    /// `is_patient`: as for [`crate::Client::wait_for_license`].
+    pub(crate) fn start_checkout(
+        &mut self,
+        now_ms: u64,
+        tenant: String,
+        terms: CheckoutTerms,
+        is_patient: bool,
+    ) -> Option<CheckoutKey> {
         if self.asking_count >= MAX_PENDING_CHECKOUTS {
             return None;
         }
@@ -280,6 +291,7 @@ impl ClientMachine {
             denied_by: Vec::new(),
             first_shortage_ms: None,
             may_overtake_checkin: terms.wait_ms == 0 && self.may_overtake_checkin(&terms),
+            is_patient,
         };
         let session = Session { tenant, ..Session::new(terms, SessionStage::Asking(asking)) };
         let key = self.add_session(session);

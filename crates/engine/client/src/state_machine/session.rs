@@ -101,6 +101,8 @@ pub(super) struct AskingStage {
     pub(super) first_shortage_ms: Option<u64>,
     /// A check-in was pending when the checkout began: see `returning_units.rs`.
     pub(super) may_overtake_checkin: bool,
+    /// The wait may have any length, and outlasts each denial that may pass.
+    pub(super) is_patient: bool,
 }
 
 /// The second request of the current attempt, which goes to another node: see `hedging.rs`.

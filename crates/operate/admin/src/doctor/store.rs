@@ -8,11 +8,11 @@
 //! of *steps* (DNS lookup, TCP connection, TLS and so on), which pass, warn or fail.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs;
+use std::io;
 use std::path::PathBuf;
 
-use leasehold_host::DependencyHealth;
+use leasehold_host::{DependencyHealth, replace_file};
 use leasehold_ledger::id::NodeId;
 use leasehold_wire::v1::{self, DiagnosticRun, DiagnosticStep};
 use prost::Message as _;
@@ -168,15 +168,10 @@ impl DiagnosticRunStore {
         if run.summary.number == number { decode(run) } else { None }
     }
 
-    /// Writes atomically, by renaming a synced temporary file, because a truncated run could still
-    /// decode.
+    /// Writes atomically, because a truncated run could still decode.
     fn write(&self, number: u64, encoded_run: &[u8]) -> io::Result<()> {
         fs::create_dir_all(&self.directory)?;
-        let temp_path = self.directory.join("unfinished");
-        let mut file = File::create(&temp_path)?;
-        file.write_all(&[FILE_HEADER, encoded_run].concat())?;
-        file.sync_data()?;
-        fs::rename(temp_path, self.path(number))
+        replace_file(&self.path(number), &[FILE_HEADER, encoded_run].concat(), 0o600)
     }
 
     /// Deletes all but the newest [`MAX_STORED_RUNS`] runs.

@@ -87,6 +87,8 @@ impl CallerSnapshot {
         if self.fresh_health().is_some() {
             gauge!("leasehold_without_service_seconds")
                 .set(to_gauge(status.without_service_for_s.unwrap_or(0)));
+            gauge!("leasehold_engines_silent_seconds")
+                .set(to_gauge(status.engines_silent_for_s.unwrap_or(0)));
             publish_causes(&health.harmed_calls());
         }
     }

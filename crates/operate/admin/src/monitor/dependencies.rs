@@ -34,6 +34,7 @@ pub struct DependencyMonitor {
     resolver_health: DependencyHealth,
     open_files: DependencyHealth,
     threads: DependencyHealth,
+    pub(super) network: DependencyHealth,
     /// The HTTP listeners, each with the connections that it has recently rejected. A listener is
     /// reported as failing if a client, such as a stalled scraper, has hit its connection limit.
     listeners: Vec<(RecentRejections, DependencyHealth)>,
@@ -54,6 +55,7 @@ impl DependencyMonitor {
             resolver_health: dependencies.track(Dependency::Resolver),
             open_files: dependencies.track(Dependency::OpenFiles),
             threads: dependencies.track(Dependency::Threads),
+            network: dependencies.track(Dependency::Network),
             listeners: listeners.into_iter().map(track).collect(),
             dependencies,
             connector: connector.with_timeout(CONNECT_TIMEOUT).without_fallback(),

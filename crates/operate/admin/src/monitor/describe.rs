@@ -77,6 +77,10 @@ fn callers() {
         "1 if the outcome's count of the last 10 minutes is exact. 0: the truth may differ."
     );
     describe_gauge!(
+        "leasehold_engines_silent_seconds",
+        "For how long no engine has held a license, after several have fallen silent with running calls."
+    );
+    describe_gauge!(
         "leasehold_callers_age_seconds",
         "How old this node's copy of the leader's counts of callers is."
     );

@@ -12,6 +12,7 @@ mod cluster;
 mod dependencies;
 mod describe;
 mod disk;
+mod leader;
 mod oldest_checkouts;
 mod publish;
 mod shortfalls;
@@ -23,6 +24,7 @@ use std::time::{Duration, Instant};
 
 use callers::{CallerSnapshot, CallerTotals};
 use cluster::ClusterTotals;
+use leader::LeaderTracker;
 use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_clock::Clock;
 use leasehold_consensus::{Consensus, ConsensusStatus};
@@ -36,7 +38,6 @@ use leasehold_node::actors::now;
 use leasehold_node::certificates::Certificates;
 use leasehold_node::peers::NodeReports;
 use leasehold_transport::RecentRejections;
-use metrics::counter;
 use oldest_checkouts::OldestCheckouts;
 use publish::{PoolPeaks, PoolsSnapshot};
 use shortfalls::ShortfallCache;
@@ -76,40 +77,6 @@ struct MetricsState {
     oldest_checkouts: OldestCheckouts,
     shortfalls: ShortfallCache,
     ledger_check: LedgerCheck,
-}
-
-/// Logs and counts leader changes.
-#[derive(Default)]
-struct LeaderTracker {
-    /// The leader at the last check. `None`: there was no leader.
-    current: Option<NodeId>,
-    /// The last node that led. This stays set while there is no leader.
-    last_seen: Option<NodeId>,
-}
-
-impl LeaderTracker {
-    fn record(&mut self, leader: Option<NodeId>, term: u64, is_disk_stalled: bool) {
-        match (leader, self.current) {
-            (Some(leader), previous) if previous != Some(leader) => {
-                tracing::info!(%leader, term, "the cluster has a leader");
-                if self.last_seen.is_some_and(|last_seen| last_seen != leader) {
-                    counter!("leasehold_server_leader_changes_seen_total").increment(1);
-                }
-                self.last_seen = Some(leader);
-            }
-            (None, Some(last)) if is_disk_stalled => tracing::warn!(
-                %last,
-                "this node has no leader, and its data disk is slow or hangs: check the disk"
-            ),
-            (None, Some(last)) => tracing::warn!(
-                %last,
-                "this node can't reach a leader: check that most nodes run, and that they can reach \
-                 each other"
-            ),
-            (Some(_) | None, _) => {}
-        }
-        self.current = leader;
-    }
 }
 
 /// Checks the invariants of the whole ledger. No log entry can be applied during a check, so checks
@@ -199,7 +166,9 @@ impl Monitor {
             let leader = self.find_leader().await;
             let raft_status = self.context.consensus.status();
             let is_disk_stalled = self.context.consensus.is_disk_stalled();
-            leader_tracker.record(leader, raft_status.term, is_disk_stalled);
+            let time = now(&self.clock).steady;
+            leader_tracker.record(time, leader, raft_status.term, is_disk_stalled);
+            self.dependencies.network.set_failure(leader_tracker.network_failure());
             let grantor = self.context.grantor.subscribe_status().borrow().clone();
             self.update_observations();
             self.update_readiness(&grantor, leader.is_some());

@@ -339,11 +339,11 @@ pub(super) fn client_certificates(mut certificates: Vec<SeenCertificate>) {
     certificates
         .retain(|seen| seen.locks_out(now_s) || (seen.needs_renewal() && !seen.has_expired(now_s)));
     // Of several with one name, the first to end is set last.
-    certificates.sort_by_key(|seen| std::cmp::Reverse(seen.expiry.ends_s));
+    certificates.sort_by_key(|seen| std::cmp::Reverse(seen.usable_until_s()));
     for seen in certificates {
         let labels = [("client", seen.name.to_string()), ("role", seen.roles.to_string())];
         gauge!("leasehold_client_certificate_not_after_seconds", &labels)
-            .set(to_gauge(seen.expiry.ends_s));
+            .set(to_gauge(seen.usable_until_s()));
     }
 }
 

@@ -73,6 +73,8 @@ impl AccessReports<'_> {
     pub(crate) fn warnings(&self, ledger: &Ledger) -> Vec<Warning> {
         let mut warnings: Vec<_> =
             self.distinct(SeenCertificate::needs_renewal).filter_map(renewal_warning).collect();
+        let revoked = self.distinct(|seen| seen.is_revoked && locks_out_engines(seen));
+        warnings.extend(revoked.map(revocation_warning));
         warnings.extend(
             self.rotation_warning(ledger, "nodes'", |report| report.node_authority.as_ref()),
         );
@@ -147,9 +149,16 @@ fn renewal_warning(seen: &SeenCertificate) -> Option<Warning> {
     let (expires, _) = describe_upcoming_expiry([seen.expiry], unix_now_s())?;
     let text = format!(
         "the certificate of {name} ({roles}), or what issued it, {expires}: renew it. If nothing needs it, \
-         run `leasehold certs revoke {id}`"
+         revoke it: see `leasehold certs revoke {id} --dry-run`"
     );
     Some(Warning::new(WarningKind::ClientCertificate, text).critical_if(locks_out_engines(seen)))
+}
+
+fn revocation_warning(SeenCertificate { id, name, .. }: &SeenCertificate) -> Warning {
+    let text = format!(
+        "engines of {name} keep trying to connect with the revoked certificate {id}: give them a new one, or stop them"
+    );
+    Warning::critical(WarningKind::ClientCertificate, text)
 }
 
 /// Warns in the last week of a long invitation, such as that of a wall screen, until it has a successor.

@@ -48,10 +48,13 @@ pub(crate) fn caller_status(
     let without_service_s =
         health.without_service_from_s.map(|from_s| health.as_of_s.saturating_sub(from_s));
     status.without_service_for_s = without_service_s.filter(|for_s| *for_s >= MIN_OUTAGE_S);
+    status.engines_silent_for_s =
+        health.engines_silent_from_s.map(|from_s| health.as_of_s.saturating_sub(from_s));
 
     status.set_condition(match harmed.first() {
         _ if !is_fresh => CallerCondition::Unknown,
         _ if has_no_licenses || status.without_service_for_s.is_some() => CallerCondition::Failing,
+        _ if status.engines_silent_for_s.is_some() => CallerCondition::Failing,
         Some(worst) if health.is_current(worst) => CallerCondition::Failing,
         Some(_) => CallerCondition::Recovered,
         None => CallerCondition::Served,

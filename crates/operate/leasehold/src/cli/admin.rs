@@ -16,9 +16,13 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use clap::Args;
 use clap::builder::BoolishValueParser;
+use futures::future::try_join_all;
+use leasehold_host::Progress;
 use leasehold_server::Certificates;
 use leasehold_server::config::NodeConfig;
-use leasehold_transport::{Connector, ConnectorError, LastCertificateRejection, TlsFiles};
+use leasehold_transport::{
+    Connector, ConnectorError, LastCertificateRejection, ProgressChannel, TlsFiles,
+};
 use leasehold_wire::internal::v1::own_backup_client::OwnBackupClient;
 use leasehold_wire::v1::admin_client::AdminClient;
 use leasehold_wire::v1::audit_client::AuditClient;
@@ -35,7 +39,7 @@ use leasehold_wire::v1::recovery_client::RecoveryClient;
 use leasehold_wire::v1::tenant_usage_client::TenantUsageClient;
 use leasehold_wire::v1::usage_client::UsageClient;
 use tokio::task::JoinSet;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 use tonic::{Code, Response, Status};
 
 use super::Failure;
@@ -94,7 +98,8 @@ pub(super) struct AdminTarget {
     /// All that the operator has named.
     addresses: Vec<String>,
     connector: Connector,
-    channel: Channel,
+    channel: ProgressChannel,
+    progress: Progress,
     /// Why the node rejected this client's certificate on the newest connection, if it did.
     last_rejection: LastCertificateRejection,
     is_encrypted: bool,
@@ -103,7 +108,7 @@ pub(super) struct AdminTarget {
 }
 
 /// How long a command waits for an answer. The node answers a read from memory. A change needs a
-/// commit, which may have to wait for elections.
+/// commit, which may have to wait for elections. A transfer may take longer while it makes progress.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a command waits for a node that is probably dead. One without a leader needs over a second.
 const OTHER_NODE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -138,6 +143,20 @@ impl AdminOptions {
     /// Like [`AdminOptions::target`], for the node at `address`.
     pub(super) async fn target_at(&self, address: &str) -> Result<AdminTarget, Failure> {
         Self { admin: vec![address.to_owned()], ..self.with_profile()? }.connect().await
+    }
+
+    /// Asks the nodes at these addresses at the same time, so that silent ones cost their time only once.
+    pub(super) async fn ask_each<T>(
+        &self,
+        addresses: impl IntoIterator<Item = &String>,
+        ask: impl AsyncFn(&AdminTarget) -> T,
+    ) -> Result<Vec<(AdminTarget, T)>, Failure> {
+        try_join_all(addresses.into_iter().map(async |address| {
+            let target = self.target_at(address).await?;
+            let answer = ask(&target).await;
+            Ok((target, answer))
+        }))
+        .await
     }
 
     async fn connect(&self) -> Result<AdminTarget, Failure> {
@@ -219,11 +238,13 @@ impl AdminTarget {
         }
         let (fallback, address) = FallbackConnector::new(watched, resolver, addresses.clone());
         let channel = endpoint.connect_with_connector_lazy(fallback);
+        let progress = Progress::default();
         Ok(Self {
             address,
             addresses,
             connector,
-            channel,
+            channel: ProgressChannel::new(channel, Some(progress.clone())),
+            progress,
             last_rejection,
             is_encrypted,
             connect_allowance,
@@ -283,70 +304,70 @@ impl AdminTarget {
 
     /// Like [`AdminTarget::client`], for a target that [`AdminTarget::as_node`] has made.
     #[must_use]
-    pub(super) fn own_backup(&self) -> OwnBackupClient<Channel> {
+    pub(super) fn own_backup(&self) -> OwnBackupClient<ProgressChannel> {
         OwnBackupClient::new(self.channel.clone()).max_decoding_message_size(MAX_BACKUP_BYTES)
     }
 
-    pub(super) fn client_certificates(&self) -> ClientCertificatesClient<Channel> {
+    pub(super) fn client_certificates(&self) -> ClientCertificatesClient<ProgressChannel> {
         ClientCertificatesClient::new(self.channel.clone())
             .max_decoding_message_size(MAX_CERTIFICATES_BYTES)
     }
 
-    pub(super) fn certification(&self) -> CertificationClient<Channel> {
+    pub(super) fn certification(&self) -> CertificationClient<ProgressChannel> {
         CertificationClient::new(self.channel.clone())
     }
 
     /// Returns a client for one request. All clients share the connection.
     #[must_use]
-    pub(super) fn client(&self) -> AdminClient<Channel> {
+    pub(super) fn client(&self) -> AdminClient<ProgressChannel> {
         AdminClient::new(self.channel.clone())
     }
 
     /// Like [`AdminTarget::client`], for draining sites and activating spare licenses.
     #[must_use]
-    pub(super) fn failover(&self) -> FailoverClient<Channel> {
+    pub(super) fn failover(&self) -> FailoverClient<ProgressChannel> {
         FailoverClient::new(self.channel.clone())
     }
 
     /// Like [`AdminTarget::client`], for the tenants' policy and evictions.
     #[must_use]
-    pub(super) fn policies(&self) -> PoliciesClient<Channel> {
+    pub(super) fn policies(&self) -> PoliciesClient<ProgressChannel> {
         PoliciesClient::new(self.channel.clone())
             .max_decoding_message_size(MAX_POLICY_RESPONSE_BYTES)
     }
 
     /// Like [`AdminTarget::client`], for usage.
     #[must_use]
-    pub(super) fn usage(&self) -> UsageClient<Channel> {
+    pub(super) fn usage(&self) -> UsageClient<ProgressChannel> {
         UsageClient::new(self.channel.clone())
     }
 
     /// Like [`AdminTarget::client`], for who holds licenses and whose requests were denied.
     #[must_use]
-    pub(super) fn engines(&self) -> EnginesClient<Channel> {
+    pub(super) fn engines(&self) -> EnginesClient<ProgressChannel> {
         EnginesClient::new(self.channel.clone())
     }
 
     /// Like [`AdminTarget::client`], for the history of use.
     #[must_use]
-    pub(super) fn history(&self) -> HistoryClient<Channel> {
+    pub(super) fn history(&self) -> HistoryClient<ProgressChannel> {
         HistoryClient::new(self.channel.clone()).max_decoding_message_size(MAX_HISTORY_BYTES)
     }
 
-    pub(super) fn tenant_usage(&self) -> TenantUsageClient<Channel> {
+    pub(super) fn tenant_usage(&self) -> TenantUsageClient<ProgressChannel> {
         TenantUsageClient::new(self.channel.clone())
             .max_decoding_message_size(MAX_TENANT_USAGE_BYTES)
     }
 
     /// Like [`AdminTarget::client`], for the node's dashboard.
     #[must_use]
-    pub(super) fn dashboard(&self) -> DashboardClient<Channel> {
+    pub(super) fn dashboard(&self) -> DashboardClient<ProgressChannel> {
         DashboardClient::new(self.channel.clone())
     }
 
     /// Like [`AdminTarget::client`], for backups and recoveries.
     #[must_use]
-    pub(super) fn recovery(&self) -> RecoveryClient<Channel> {
+    pub(super) fn recovery(&self) -> RecoveryClient<ProgressChannel> {
         RecoveryClient::new(self.channel.clone()).max_decoding_message_size(MAX_BACKUP_BYTES)
     }
 
@@ -358,20 +379,20 @@ impl AdminTarget {
 
     /// Like [`AdminTarget::client`], for the audit trail.
     #[must_use]
-    pub(super) fn audit(&self) -> AuditClient<Channel> {
+    pub(super) fn audit(&self) -> AuditClient<ProgressChannel> {
         AuditClient::new(self.channel.clone())
     }
 
     /// Like [`AdminTarget::client`], for network diagnostics.
     #[must_use]
-    pub(super) fn diagnostics(&self) -> DiagnosticsClient<Channel> {
+    pub(super) fn diagnostics(&self) -> DiagnosticsClient<ProgressChannel> {
         DiagnosticsClient::new(self.channel.clone())
             .max_decoding_message_size(MAX_DIAGNOSTICS_BYTES)
     }
 
     /// Like [`AdminTarget::client`], for the connection to the vendor.
     #[must_use]
-    pub(super) fn cloud(&self) -> CloudClient<Channel> {
+    pub(super) fn cloud(&self) -> CloudClient<ProgressChannel> {
         CloudClient::new(self.channel.clone())
     }
 
@@ -414,7 +435,7 @@ impl AdminTarget {
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, Failure> {
         let timeout = timeout + self.connect_allowance;
-        match tokio::time::timeout(timeout, call).await {
+        match self.progress.limit(timeout, call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(self.status_to_failure(&status)),
             Err(_) => {
@@ -434,7 +455,7 @@ impl AdminTarget {
     pub(super) async fn call_starting_node<T>(
         &self,
         timeout: Duration,
-        call: impl AsyncFn(AdminClient<Channel>) -> Result<Response<T>, Status>,
+        call: impl AsyncFn(AdminClient<ProgressChannel>) -> Result<Response<T>, Status>,
     ) -> Result<T, Failure> {
         let started_at = Instant::now();
         let call = async {

@@ -32,13 +32,16 @@ pub(super) struct CallersOutput {
     /// Callers who got no license from any node. `null` like `lost_calls`.
     went_without: Option<u64>,
     went_without_exact: bool,
-    /// Checkouts that expired at a healthy node. They are no harm.
+    /// Checkouts that expired at a healthy node. Those of several silent engines are also in `lost_calls`.
     #[serde(skip_serializing_if = "Option::is_none")]
     abandoned: Option<u64>,
     /// The causes of both: those of the last minute first, then the most frequent. At most 20.
     causes: Vec<CauseRow>,
     /// For how long no node has been able to grant a license. `null` if one can.
     without_service_for_s: Option<u64>,
+    /// For how long no engine has held a license, after several have fallen silent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    engines_silent_for_s: Option<u64>,
     /// The newest 20 outages that no operator has acknowledged, the newest first.
     open_outages: Vec<OutageRow>,
     open_outage_count: Option<u64>,
@@ -102,6 +105,7 @@ impl From<Option<v1::CallerStatus>> for CallersOutput {
             abandoned: Some(callers.abandoned).filter(|count| *count > 0),
             causes: callers.harmed.into_iter().map(CauseRow::from).collect(),
             without_service_for_s: callers.without_service_for_s,
+            engines_silent_for_s: callers.engines_silent_for_s,
             open_outages: callers.open_outages.iter().map(OutageRow::from).collect(),
             open_outage_count: is_counted.then_some(callers.open_outage_count),
             isolated: None,

@@ -11,11 +11,11 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use leasehold_display::{format_duration, new_table, render_table};
 use leasehold_server::config::read_vendor_key;
+use leasehold_transport::ProgressChannel;
 use leasehold_types::entitlement::key_id;
 use leasehold_wire::v1;
 use leasehold_wire::v1::admin_client::AdminClient;
 use serde::Serialize;
-use tonic::transport::Channel;
 
 use super::admin::{AdminOptions, BOOTSTRAP_TIMEOUT, check_address};
 use super::certificate::{self, CertificateOptions};
@@ -150,7 +150,8 @@ async fn join(
 ) -> Result<v1::JoinClusterResponse, Failure> {
     check_address("via", via)?;
     let request = v1::JoinClusterRequest { via: via.to_owned(), reason: reason.to_owned() };
-    let join = async |mut node: AdminClient<Channel>| node.join_cluster(request.clone()).await;
+    let join =
+        async |mut node: AdminClient<ProgressChannel>| node.join_cluster(request.clone()).await;
     target.call_starting_node(BOOTSTRAP_TIMEOUT, join).await
 }
 
@@ -212,7 +213,8 @@ async fn bootstrap(
         contact_day_ms: options.contact_day_ms,
         force: options.force,
     };
-    let init = async |mut node: AdminClient<Channel>| node.init_cluster(request.clone()).await;
+    let init =
+        async |mut node: AdminClient<ProgressChannel>| node.init_cluster(request.clone()).await;
     let response = target.call_starting_node(BOOTSTRAP_TIMEOUT, init).await?;
     Ok(response.cluster_id.to_vec())
 }

@@ -1,8 +1,7 @@
 //! Writes files that must not be lost or half written: backups, keys and profiles. Also reads the
 //! vendor's files, and expands the `~` in paths that no shell has seen.
 
-use std::fs::{File, Permissions};
-use std::io::{self, Write};
+use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -13,13 +12,13 @@ use leasehold_types::limits::SEALED_REPLY_BYTES_MAX;
 /// Reads an encrypted reply, a key set or a cluster certificate. A reply can be the largest.
 pub(super) fn read_vendor_file(path: &Path) -> anyhow::Result<Vec<u8>> {
     let unreadable = || format!("{} can't be read", path.display());
-    let length = std::fs::metadata(path).with_context(unreadable)?.len();
+    let length = fs::metadata(path).with_context(unreadable)?.len();
     anyhow::ensure!(
         length <= SEALED_REPLY_BYTES_MAX as u64,
         "{} has {length} bytes: a file of the vendor has at most {SEALED_REPLY_BYTES_MAX}",
         path.display()
     );
-    std::fs::read(path).with_context(unreadable)
+    fs::read(path).with_context(unreadable)
 }
 
 /// Replaces a leading `~` by the home directory. `directory` is where relative paths start. If it has
@@ -42,21 +41,8 @@ pub(super) fn home_path_parser() -> impl TypedValueParser<Value = PathBuf> {
 
 /// Writes a file with the permissions `mode`. A crash or a full disk leaves the former content.
 pub(super) fn replace_file(path: &Path, content: &[u8], mode: u32) -> anyhow::Result<()> {
-    write_and_rename(path, content, mode)
+    leasehold_host::replace_file(path, content, mode)
+        // The umask must not keep other users from reading a certificate.
+        .and_then(|()| fs::set_permissions(path, Permissions::from_mode(mode)))
         .with_context(|| format!("{} can't be written", path.display()))
-}
-
-fn write_and_rename(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    if path.metadata().is_ok_and(|existing| !existing.is_file()) {
-        return Err(io::Error::other("it is no regular file"));
-    }
-    let directory =
-        path.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."));
-    let directory_handle = File::open(directory)?;
-    let mut temporary = tempfile::NamedTempFile::new_in(directory)?;
-    temporary.write_all(content)?;
-    temporary.as_file().set_permissions(Permissions::from_mode(mode))?;
-    temporary.as_file().sync_all()?;
-    temporary.persist(path)?;
-    directory_handle.sync_all()
 }

@@ -164,6 +164,7 @@ fn example_callers() -> v1::CallerStatus {
     };
     v1::CallerStatus {
         abandoned: 0,
+        engines_silent_for_s: None,
         has_no_licenses: false,
         locked_out_clients: Vec::new(),
         condition: v1::CallerCondition::Failing.into(),

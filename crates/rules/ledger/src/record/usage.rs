@@ -117,6 +117,12 @@ impl AggregatedUsage {
         }
     }
 
+    /// The features that the cluster once had.
+    #[must_use]
+    pub fn removed_features(&self) -> &BTreeSet<FeatureId> {
+        &self.removed_features
+    }
+
     pub(crate) fn record_removed_feature(&mut self, feature: FeatureId) {
         self.removed_features.insert(feature);
     }

@@ -112,6 +112,9 @@ pub struct CallRecord {
     /// The checkout expired at a healthy node, and no engine has missed it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_abandoned: bool,
+    /// For an expiry: a fingerprint of the engine process, if the node has stopped hearing from it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub silent_process: Option<CallKey>,
 }
 
 impl CallRecord {

@@ -160,6 +160,14 @@ pub(super) fn license_sets() -> Vec<LicenseSet> {
         },
         LicenseSet { starts: parse("2026-11-26"), ..set("renewal", PRODUCTION_UNITS) },
         LicenseSet { kind: SetKind::Backup, covers, ..set(BACKUP_SET, BACKUP_UNITS) },
+        // Callers of a feature that the cluster has never had would count only once they are several.
+        LicenseSet {
+            starts: parse("2026-12-31"),
+            ..production_set(
+                "upcoming",
+                vec![FeatureLine { feature: parse("tts.unsold"), units: 1 }],
+            )
+        },
     ]
 }
 

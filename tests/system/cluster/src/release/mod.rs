@@ -31,6 +31,7 @@ pub use programs::Release;
 use serde_json::Value;
 pub use transcript::differences;
 
+use crate::cli::run_engine_cli;
 use crate::cluster::Cluster;
 use crate::process::leasehold_program;
 use crate::wait::wait_until;
@@ -165,6 +166,10 @@ impl RecordedRelease {
         })
         .await;
         outputs.extend(transcript::run_cluster_commands(&mut cluster).await);
+        // With the one in the transcript, these are too many for a typo, and so appear in a metric.
+        for _ in 0..3 {
+            run_engine_cli(&mut cluster, 1, &["checkout", "no.such.feature"]).await;
+        }
         let commands = commands::COMMANDS.clone();
         let metrics_addresses = (1..=NODE_COUNT)
             .map(|id| cluster.layout(id).ports.http)

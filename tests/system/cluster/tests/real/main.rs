@@ -65,6 +65,7 @@ mod scripts;
 mod sdks;
 mod service;
 mod service_manager;
+mod silent_machine;
 mod sites;
 mod start_check;
 mod strangers;

@@ -145,7 +145,9 @@ async fn sync_forever(context: &NodeContext, schedule: &SyncSchedule) -> Infalli
     loop {
         let due = stream::iter(schedule.take_due(other_members(context)));
         due.for_each_concurrent(MAX_SYNCS_IN_FLIGHT, |node| async move {
-            if sync(context, node).await == SyncResult::Failed {
+            let syncing = async { Some(sync(context, node).await) };
+            let result = context.unless_unresponsive(node, syncing).await;
+            if result.is_none_or(|result| result == SyncResult::Failed) {
                 schedule.retry_soon(node);
             }
         })

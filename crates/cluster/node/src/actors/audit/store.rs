@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use leasehold_host::LineSink;
+use leasehold_host::{LineSink, replace_file};
 use leasehold_wire::v1;
 
 use super::copies::AuditCopies;
@@ -44,7 +44,7 @@ impl LineSink for AuditStoreFile {
 impl AuditStoreFile {
     /// Rewrites the file with only its last entries.
     fn compact(&self) -> io::Result<()> {
-        replace_file(&self.0, &format_lines(&read_last_entries(&self.0)?))
+        replace_lines(&self.0, &format_lines(&read_last_entries(&self.0)?))
     }
 }
 
@@ -71,7 +71,7 @@ impl LineSink for AuditCopiesFile {
     fn write(&mut self, lines: &[u8]) -> io::Result<()> {
         if fs::metadata(&self.path).is_ok_and(|file| file.len() >= self.compact_at_bytes) {
             let kept = format_lines(self.read()?.by_time());
-            replace_file(&self.path, &kept)?;
+            replace_lines(&self.path, &kept)?;
             // With long entries, even the compacted file is above `MAX_FILE_BYTES`.
             self.compact_at_bytes = MAX_FILE_BYTES.max(2 * kept.len() as u64);
         }
@@ -83,12 +83,8 @@ pub(super) fn format_lines<'a>(entries: impl IntoIterator<Item = &'a v1::AuditEn
     entries.into_iter().map(format_entry).collect::<Vec<_>>().join("\n")
 }
 
-/// Replaces a file atomically, through a temporary file and a rename.
-fn replace_file(path: &Path, lines: &str) -> io::Result<()> {
-    let temporary = path.with_extension("new");
-    let _ = fs::remove_file(&temporary);
-    append_line(&temporary, lines.as_bytes())?;
-    fs::rename(temporary, path)
+fn replace_lines(path: &Path, lines: &str) -> io::Result<()> {
+    replace_file(path, format!("{lines}\n").as_bytes(), 0o600)
 }
 
 #[cfg(test)]

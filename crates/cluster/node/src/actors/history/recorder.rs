@@ -19,15 +19,17 @@ use leasehold_ledger::id::NodeId;
 use leasehold_ledger::time::Moment;
 use leasehold_ledger::usage::BurstSecond;
 use leasehold_messages::activity::{ActivityPage, ActivityRequest};
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::{cluster_now, cluster_time_ms};
 use crate::actors::node_context::{LeaderLocation, NodeContext};
-use crate::peers::encode;
+use crate::peers::{PeerError, Peers, encode};
 use crate::purpose::Purpose;
 
 /// The pause between polls while nodes have more entries, or the recorder catches up.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(100);
+const PROBE_PAUSE: Duration = Duration::from_millis(250);
 const LEADERSHIP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The open minute is broadcast after each poll, unless that would exceed this rate. Only large
 /// clusters reach the limit.
@@ -36,6 +38,11 @@ const MAX_OPEN_MINUTE_BYTES_PER_MS: u64 = 100;
 pub struct RecorderTask {
     context: NodeContext,
     next_broadcast_at: Instant,
+    /// The nodes that have let a poll time out. They get none until they answer a probe, so that the
+    /// others' entries don't wait for them.
+    silent: BTreeSet<NodeId>,
+    /// One task for each of them, which ends with its id.
+    probes: JoinSet<NodeId>,
 }
 
 enum Phase {
@@ -54,12 +61,14 @@ enum PollResult {
     /// The node runs older software.
     NoLog,
     NoAnswer,
+    TimedOut,
 }
 
 impl RecorderTask {
     #[must_use]
     pub fn new(context: NodeContext) -> Self {
-        Self { context, next_broadcast_at: Instant::now() }
+        let (silent, probes) = Default::default();
+        Self { context, next_broadcast_at: Instant::now(), silent, probes }
     }
 
     /// # Errors
@@ -80,6 +89,7 @@ impl RecorderTask {
         let waiting = match phase {
             _ if !self.is_leading().await => Phase::Following,
             Phase::Following => {
+                (self.silent, self.probes) = Default::default();
                 let checkpoint = Box::new(self.newest_checkpoint().await);
                 return Phase::AwaitingTime {
                     elected_at: Moment(self.context.clock.now()),
@@ -154,22 +164,10 @@ impl RecorderTask {
     }
 
     async fn record(&mut self, recorder: &mut HistoryRecorder) {
+        let roster =
+            self.context.consensus.read(|replica| ClusterRoster::from_ledger(&replica.ledger));
+        let without_log = self.poll_all(recorder, &roster).await;
         let context = &self.context;
-        let roster = context.consensus.read(|replica| ClusterRoster::from_ledger(&replica.ledger));
-        let requests = recorder.requests(cluster_now(context), &roster);
-        let polls = requests.into_iter().map(async |(node, request)| {
-            let sent_ms = cluster_time_ms(context);
-            let result = self.poll(node, request).await;
-            (node, result, sent_ms..cluster_time_ms(context))
-        });
-        let mut without_log = BTreeSet::new();
-        for (node, result, round_trip_ms) in join_all(polls).await {
-            match result {
-                PollResult::Page(page) => recorder.add_page(node, page, round_trip_ms),
-                PollResult::NoLog => without_log.extend([node]),
-                PollResult::NoAnswer => {}
-            }
-        }
         let heartbeats = context.allocator.node_reports().await.unwrap_or_default();
         let reports: BTreeMap<NodeId, LatestNodeReport<'_>> = heartbeats
             .iter()
@@ -194,6 +192,38 @@ impl RecorderTask {
         self.publish(completed, recorder.current());
     }
 
+    /// Gives the recorder a page of each node that answers. Returns the nodes that have no log.
+    async fn poll_all(
+        &mut self,
+        recorder: &mut HistoryRecorder,
+        roster: &ClusterRoster,
+    ) -> BTreeSet<NodeId> {
+        while let Some(Ok(node)) = self.probes.try_join_next() {
+            self.silent.remove(&node);
+        }
+        let context = &self.context;
+        let mut requests = recorder.requests(cluster_now(context), roster);
+        requests.retain(|node, _| !self.silent.contains(node));
+        let polls = requests.into_iter().map(async |(node, request)| {
+            let sent_ms = cluster_time_ms(context);
+            let result = self.poll(node, request).await;
+            (node, result, sent_ms..cluster_time_ms(context))
+        });
+        let mut without_log = BTreeSet::new();
+        for (node, result, round_trip_ms) in join_all(polls).await {
+            match result {
+                PollResult::Page(page) => recorder.add_page(node, page, round_trip_ms),
+                PollResult::NoLog => without_log.extend([node]),
+                PollResult::NoAnswer => {}
+                PollResult::TimedOut => {
+                    self.silent.insert(node);
+                    self.probes.spawn(wait_for_answer(self.context.peers.clone(), node));
+                }
+            }
+        }
+        without_log
+    }
+
     async fn poll(&self, node: NodeId, request: ActivityRequest) -> PollResult {
         if node == self.context.node {
             let page = self.context.read_activity(request).await;
@@ -204,7 +234,7 @@ impl RecorderTask {
             Err(error) if error.is_unimplemented() => PollResult::NoLog,
             Err(error) => {
                 tracing::debug!(%error, "a node's activity is read later");
-                PollResult::NoAnswer
+                if error.is_timeout() { PollResult::TimedOut } else { PollResult::NoAnswer }
             }
         }
     }
@@ -274,4 +304,12 @@ impl RecorderTask {
             });
         }
     }
+}
+
+/// Also ends if the node is no longer a member.
+async fn wait_for_answer(peers: Peers, node: NodeId) -> NodeId {
+    while matches!(peers.probe(node).await, Err(PeerError::Call { .. })) {
+        tokio::time::sleep(PROBE_PAUSE).await;
+    }
+    node
 }

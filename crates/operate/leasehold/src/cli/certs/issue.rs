@@ -249,7 +249,7 @@ impl IssuedFiles {
         };
         let replaced = self.replaced.as_ref().map_or_else(String::new, |file| {
             format!(
-                "The earlier one stays valid until you run `leasehold certs revoke {}`.\n",
+                "The earlier one stays valid. Revoke it once nothing uses it: see `leasehold certs revoke {} --dry-run`.\n",
                 file.display()
             )
         });

@@ -1,17 +1,19 @@
 //! `leasehold certs revoke`: finds a certificate's id, and has the cluster reject it.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use leasehold_display::format_list;
+use leasehold_display::{format_count, format_engine_instance, format_list};
 use leasehold_transport::{Identity, Role, certificate_id, parse_certificates};
 use leasehold_types::client_certificate::CertificateId;
 use leasehold_wire::v1;
 use serde::Serialize;
 
-use crate::cli::admin::AdminOptions;
+use crate::cli::admin::{AdminOptions, AdminTarget};
 use crate::cli::print::{Failure, Output, non_empty, print_notice};
 
 #[derive(Debug, Args)]
@@ -26,6 +28,9 @@ pub(in crate::cli) struct RevokeOptions {
     /// Also revokes your own certificate, or an id that no node has seen.
     #[arg(long)]
     force: bool,
+    /// Only shows the connections and running calls that this would cut off.
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     connection: AdminOptions,
 }
@@ -36,7 +41,25 @@ struct RevokeOutput {
     /// `null` if no node has seen the certificate.
     name: Option<String>,
     silent_nodes: Vec<u64>,
+    /// `false` in a dry run.
+    revoked: bool,
+    /// The open connections with this certificate.
+    connections: u64,
+    /// If it has connections: the engines under its name that have running calls, those with the most first.
+    engines: Vec<AffectedEngine>,
 }
+
+#[derive(Debug, Serialize)]
+struct AffectedEngine {
+    address: String,
+    instance: Option<String>,
+    running_calls: u64,
+}
+
+/// The most rows that a node returns.
+const HOLDERS_MAX: u32 = 10_000;
+/// The text names at most so many engines.
+const LISTED_ENGINES_MAX: usize = 10;
 
 /// Fits a long chain with the text that openssl prints.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -46,22 +69,99 @@ pub(super) async fn run(options: &RevokeOptions, output: Output) -> Result<(), F
     let v1::ListCertificatesResponse { certificates, silent_nodes } =
         super::list::fetch(&target).await?;
     let id = options.find_id(&certificates)?;
-    let reason = options.reason.clone().unwrap_or_default();
-    let request = v1::RevokeCertificateRequest { id: id.clone(), reason, force: options.force };
-    target.call(target.client_certificates().revoke_certificate(request)).await?;
-
+    let row = certificates.into_iter().find(|row| row.id == id).unwrap_or_default();
+    // A stolen certificate must be revoked even if this list is missing.
+    let engines = match find_engines(&target, &row).await {
+        Err(failure) if !options.dry_run => {
+            print_notice(&format!("the running calls are not known: {failure}"));
+            Vec::new()
+        }
+        engines => engines?,
+    };
+    if !options.dry_run {
+        let reason = options.reason.clone().unwrap_or_default();
+        let request = v1::RevokeCertificateRequest { id: id.clone(), reason, force: options.force };
+        target.call(target.client_certificates().revoke_certificate(request)).await?;
+    }
     if !silent_nodes.is_empty() {
-        let nodes = format_list(&silent_nodes);
+        let effect = if options.dry_run {
+            "Their connections and calls are missing"
+        } else {
+            "They accept the certificate until they reach the cluster"
+        };
         print_notice(&format!(
-            "nodes that did not answer: {nodes}. They accept the certificate until they reach the cluster"
+            "nodes that did not answer: {}. {effect}",
+            format_list(&silent_nodes)
         ));
     }
-    let name =
-        certificates.into_iter().find(|row| row.id == id).and_then(|row| non_empty(row.name));
-    output.print(&RevokeOutput { id, name, silent_nodes }, |RevokeOutput { id, name, .. }| {
+    let (name, connections, revoked) = (non_empty(row.name), row.connections, !options.dry_run);
+    let result = RevokeOutput { id, name, silent_nodes, revoked, connections, engines };
+    output.print(&result, RevokeOutput::text)
+}
+
+/// Nodes know the name behind a checkout, but not which certificate of that name its engine uses.
+async fn find_engines(
+    target: &AdminTarget,
+    certificate: &v1::ClientCertificate,
+) -> Result<Vec<AffectedEngine>, Failure> {
+    if certificate.connections == 0 {
+        return Ok(Vec::new());
+    }
+    let request = v1::ListHoldersRequest {
+        client: certificate.name.clone(),
+        by_engine: true,
+        without_sums: true,
+        limit: HOLDERS_MAX,
+        ..v1::ListHoldersRequest::default()
+    };
+    // A call with several features is in the row of each.
+    let mut rows: BTreeMap<_, BTreeMap<String, u64>> = BTreeMap::new();
+    for holder in target.call(target.engines().list_holders(request)).await?.holders {
+        let by_feature = rows.entry((holder.address, holder.engine_instance)).or_default();
+        *by_feature.entry(holder.feature).or_default() += holder.checkouts;
+    }
+    let engines = rows.into_iter().map(|((address, instance), by_feature)| AffectedEngine {
+        address,
+        instance: non_empty(format_engine_instance(&instance)),
+        running_calls: by_feature.into_values().max().unwrap_or(0),
+    });
+    let mut engines: Vec<_> = engines.collect();
+    engines.sort_by_key(|engine| Reverse(engine.running_calls));
+    Ok(engines)
+}
+
+impl RevokeOutput {
+    fn text(&self) -> String {
+        let Self { id, name, revoked, connections, engines, .. } = self;
         let holder = name.as_ref().map(|name| format!(" of {name}")).unwrap_or_default();
-        format!("certificate {id}{holder} is revoked. Its connections and dashboard sessions end within 5 s\n")
-    })
+        let mut text = if *revoked {
+            format!(
+                "certificate {id}{holder} is revoked. Its connections and dashboard sessions end within 5 s\n"
+            )
+        } else {
+            let connections = format_count(*connections, "open connection");
+            format!("nothing was changed. Certificate {id}{holder} has {connections}\n")
+        };
+        if engines.is_empty() {
+            return text;
+        }
+        let calls = engines.iter().map(|engine| engine.running_calls).sum();
+        text += &format!(
+            "{} with at least {} use this name. Without a newer certificate, their calls {} their licenses:\n",
+            format_count(engines.len() as u64, "engine"),
+            format_count(calls, "running call"),
+            if *revoked { "lose" } else { "would lose" },
+        );
+        for engine in engines.iter().take(LISTED_ENGINES_MAX) {
+            let process = engine.instance.as_ref().map(|id| format!(", process {id}"));
+            let calls = format_count(engine.running_calls, "call");
+            text += &format!("  {}{}: {calls}\n", engine.address, process.unwrap_or_default());
+        }
+        if engines.len() > LISTED_ENGINES_MAX {
+            text += "  `leasehold who --by engine` lists the others\n";
+        }
+        text
+    }
 }
 
 impl RevokeOptions {

@@ -5,6 +5,7 @@ use std::io::Write as _;
 use std::path::Path;
 
 use anyhow::Context as _;
+use futures::future::try_join_all;
 use leasehold_authority::Authorities;
 use leasehold_display::format_list;
 use leasehold_server::secret_check::{SecretVerdict, try_secret};
@@ -35,16 +36,26 @@ pub(super) async fn require_accepted(
         }
     };
     let state = next.rotation_state(callers).context("the secret has no authority")?;
+    let members = nodes.iter().filter(|node| node.lease() != v1::LeaseState::Removed);
+    let (fenced, members): (Vec<_>, Vec<_>) =
+        members.partition(|node| node.lease() == v1::LeaseState::Fenced);
+    for node in fenced {
+        print_notice(&format!(
+            "{} was not checked, because it is fenced. Without the new secret, it will be cut off",
+            node.name
+        ));
+    }
+    let judge = async |node: &v1::NodeStatus| match callers {
+        Callers::Clients => anyhow::Ok(judge_report(node.client_authority.as_ref(), &state)),
+        Callers::Nodes => Ok(match try_at_peer_port(next, folder, node).await? {
+            // A firewall often keeps operators from that port.
+            SecretVerdict::Unreachable => judge_report(node.node_authority.as_ref(), &state),
+            verdict @ (SecretVerdict::Accepted | SecretVerdict::Rejected) => verdict,
+        }),
+    };
+    let verdicts = try_join_all(members.iter().map(|node| judge(node))).await?;
     let mut behind = Vec::new();
-    for node in nodes.iter().filter(|node| node.lease() != v1::LeaseState::Removed) {
-        let verdict = match callers {
-            Callers::Clients => judge_report(node.client_authority.as_ref(), &state),
-            Callers::Nodes => match try_at_peer_port(next, folder, node).await? {
-                // A firewall often keeps operators from that port.
-                SecretVerdict::Unreachable => judge_report(node.node_authority.as_ref(), &state),
-                verdict @ (SecretVerdict::Accepted | SecretVerdict::Rejected) => verdict,
-            },
-        };
+    for (node, verdict) in members.into_iter().zip(verdicts) {
         match verdict {
             SecretVerdict::Accepted => {}
             SecretVerdict::Rejected => behind.push(node.name.as_str()),
@@ -56,7 +67,8 @@ pub(super) async fn require_accepted(
     }
     if !behind.is_empty() {
         return Err(Failure::failed(format!(
-            "nothing was changed, because this step would cut off {}. Copy {} there, wait some seconds, and repeat this",
+            "nothing was changed, because this step would cut off {}. Copy {} there, wait some seconds, and repeat this. \
+             But give no secret to a machine that has left your control: run `leasehold node fence NAME` instead",
             behind.join(", "),
             folder.join(Authorities::file_name(Callers::Nodes)).display()
         )));

@@ -24,9 +24,10 @@ impl Informant {
     pub(super) async fn find(options: &RecoverOptions) -> Result<Self, Failure> {
         let mut failure =
             Failure::failed("this node belongs to no cluster: name a survivor in --admin");
-        for address in options.connection.addresses()? {
-            let target = options.connection.target_at(&address).await?;
-            match status::fetch(&target).await {
+        let connection = &options.connection;
+        for (target, answer) in connection.ask_each(&connection.addresses()?, status::fetch).await?
+        {
+            match answer {
                 Ok(status) if status.nodes.is_empty() => {}
                 Ok(status) => return Ok(Self { target, status }),
                 Err(refusal) => failure = refusal,

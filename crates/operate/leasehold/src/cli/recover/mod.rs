@@ -244,11 +244,11 @@ async fn find_nodes(
     let mut announced = BTreeMap::new();
     let mut failure =
         Failure::failed("every node that answers is in --lost: name a survivor in --admin");
-    for address in connection.addresses()? {
-        let target = connection.target_at(&address).await?;
-        match identify(&target, request).await {
+    let ask = async |target: &AdminTarget| identify(target, request).await;
+    for (target, answer) in connection.ask_each(&connection.addresses()?, ask).await? {
+        match answer {
             Ok(state) if request.lost.contains(&NodeId(state.node_id)) => {
-                other_addresses.push(address);
+                other_addresses.push(target.address());
             }
             Ok(state) => {
                 survivors.insert(NodeId(state.node_id), target);
@@ -261,17 +261,14 @@ async fn find_nodes(
     if survivors.is_empty() {
         return Err(failure);
     }
-    for (node, address) in announced.into_iter().map(|(id, address)| (NodeId(id), address)) {
-        if survivors.contains_key(&node) || address.is_empty() {
-            continue;
-        }
-        if request.lost.contains(&node) {
-            other_addresses.push(address);
-            continue;
-        }
+    announced.retain(|id, address| !survivors.contains_key(&NodeId(*id)) && !address.is_empty());
+    let lost = announced.extract_if(.., |id, _| request.lost.contains(&NodeId(*id)));
+    other_addresses.extend(lost.map(|(_, address)| address));
+    let answers = connection.ask_each(announced.values(), ask).await?;
+    for ((id, address), (target, answer)) in announced.into_iter().zip(answers) {
+        let node = NodeId(id);
         // The planner names each member that is neither found nor lost.
-        let target = connection.target_at(&address).await?;
-        match identify(&target, request).await {
+        match answer {
             Ok(state) if state.node_id == node.0 => drop(survivors.insert(node, target)),
             Ok(state) => {
                 print_notice(&format!("node {node}: node {} answers at {address}", state.node_id))

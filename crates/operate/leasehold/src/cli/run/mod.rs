@@ -3,6 +3,7 @@
 mod signals;
 mod work_pipe;
 
+use std::convert::Infallible;
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -11,9 +12,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clap::Args;
-use leasehold_client::{CheckoutError, CheckoutOptions, Client, ClientConfig, Endpoint, Guard};
+use leasehold_client::{
+    CheckError, CheckoutError, CheckoutOptions, Client, ClientConfig, Endpoint, Guard,
+};
 use leasehold_display::reason_name;
-use leasehold_types::limits::WAIT_MS_MAX;
 use leasehold_types::names::SiteName;
 use rustix::process::Signal;
 use signals::Signals;
@@ -56,6 +58,7 @@ const EXIT_SIGNAL_BASE: i32 = 128;
 const LICENSE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause between two attempts of a long wait.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LicenseState {
@@ -145,24 +148,28 @@ async fn run_licensed(
     Ok(exit_code(status.context("the command's end can't be awaited")?))
 }
 
-/// Waits for as long as the user allows, which may be longer than one checkout does.
 async fn check_out(client: &Client, arguments: &CheckoutArguments) -> Result<Guard, CheckoutError> {
     let features: Vec<(&str, u64)> =
         arguments.lines.iter().map(|line| (line.feature.as_str(), line.units)).collect();
     let tenant = arguments.tenant.as_ref().map_or("", |name| name.as_str());
-    let started_at = Instant::now();
-    let left_ms = || arguments.wait_ms.saturating_sub(elapsed_ms(started_at));
+    let options =
+        CheckoutOptions { wait_ms: arguments.wait_ms, build_date: arguments.build_date.clone() };
+    tokio::select! {
+        result = client.wait_for_license(tenant, &features, options) => result,
+        never = report_outages(client), if arguments.wait_ms > 0 => match never {},
+    }
+}
+
+/// Says during a wait if no node answers.
+async fn report_outages(client: &Client) -> Infallible {
     loop {
-        let build_date = arguments.build_date.clone();
-        let options = CheckoutOptions { wait_ms: left_ms().min(WAIT_MS_MAX), build_date };
-        match client.checkout_for(tenant, &features, options).await {
-            Err(CheckoutError::Denied(denial)) if denial.retry_after_ms > 0 && left_ms() > 0 => {}
-            Err(error @ CheckoutError::Unavailable { .. }) if left_ms() > 0 => {
+        tokio::time::sleep(RETRY_PAUSE).await;
+        match client.check().await {
+            Err(error @ CheckError::Unavailable { .. }) => {
                 print_notice(&format!("{error}; still waiting"));
             }
-            result => return result,
+            Ok(_) | Err(_) => tokio::time::sleep(OUTAGE_CHECK_INTERVAL).await,
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 

@@ -26,7 +26,7 @@ async fn alerts_on_callers_outages_and_old_checkouts_fire_and_resolve() {
     let cluster = &mut monitored.cluster;
     let config = cluster.engine_config(&[1], "site-1");
     let client = leasehold_client::Client::connect(&config).unwrap();
-    client.checkout(&[("not.bought", 1)]).await.expect_err("no set has the feature");
+    client.checkout(&[(FEATURE, 6)]).await.expect_err("no set has so many units");
     let item = v1::RenewItem { receipt: vec![1; 64].into(), ..Default::default() };
     let foreign_renewal = v1::RenewRequest { items: vec![item], ..Default::default() };
     cluster.licensing_client(1).await.renew(foreign_renewal).await.unwrap();

@@ -118,7 +118,7 @@ fn set_with_renewal(set: &LicenseSet, days_left: i64) -> [LicenseSet; 2] {
     [ending_set, LicenseSet { name, starts, ..set.clone() }]
 }
 
-fn date_in_days(days: i64) -> Date {
+pub(crate) fn date_in_days(days: i64) -> Date {
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis();
     Date::from_unix_ms(i64::try_from(now_ms).unwrap() + days * 86_400_000).unwrap()
 }

@@ -154,6 +154,33 @@ async fn a_forgotten_node_shows_in_the_status_and_gets_no_log_once_its_secret_is
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_running_leader_that_has_left_our_control_is_removed_without_getting_the_new_secret() {
+    let mut deployment = Deployment::with_secret().await;
+    let nodes = deployment.form().await.nodes;
+    let leader = deployment.operator(0).status().await.unwrap().leader.unwrap();
+    let ours: Vec<_> = MACHINES.into_iter().filter(|machine| nodes[*machine] != leader).collect();
+    let admin = deployment.ports[ours[0]].admin;
+    let run = async |line: &str| {
+        deployment.run(&format!("{line} --profile production --admin {admin}")).await
+    };
+    for step in ["add", "switch", "retire"] {
+        let line = format!("certs rotate {step} --dir secrets");
+        if step == "switch" {
+            run(&line).await.assert_exit(1, "run `leasehold node fence NAME` instead");
+            run(&format!("node fence {leader}")).await.assert_exit(0, "");
+        }
+        wait_until(&line, TIMEOUT, async || (run(&line).await.code == Some(0)).then_some(())).await;
+        hand_out_authorities(&deployment);
+        ours.iter().for_each(|machine| deployment.give_secret(*machine, "secrets/cluster.secret"));
+    }
+    wait_until("another node leads", TIMEOUT, async || {
+        deployment.operator(ours[0]).status().await.ok()?.leader.filter(|new| *new != leader)
+    })
+    .await;
+    run(&format!("node remove {leader}")).await.assert_exit(0, "");
+}
+
 pub(super) fn hand_out_authorities(deployment: &Deployment) {
     for folder in ["engine", PROFILE_DIR] {
         std::fs::copy(deployment.path("secrets/ca.pem"), deployment.path("ca.new")).unwrap();

@@ -6,35 +6,48 @@ use std::net::{SocketAddr, TcpListener};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 
-use leasehold_cluster_tests::{ChildGuard, Cluster, ClusterSettings, run_admin, wait_until};
+use leasehold_cluster_tests::{
+    ChildGuard, Cluster, ClusterSettings, run_admin, run_cli, wait_until,
+};
 use leasehold_local_cluster::ports::free_address;
 
 use serde_json::Value;
 
 use super::{FEATURE, TIMEOUT, UNITS};
 use crate::prometheus::{
-    Prometheus, form_with_tls_metrics, read_shipped, replace_checked, shipped_config,
+    NODES, Prometheus, form_with_tls_metrics, read_shipped, replace_checked, shipped_config,
 };
+
+/// The client whose pages are not about the harm under test.
+pub(super) const LAB: &str = "canary-engine";
 
 pub(super) struct OnCall {
     pub(super) cluster: Cluster,
     pub(super) prometheus: Prometheus,
     alertmanager: ChildGuard,
     notifications: Arc<Mutex<Vec<Value>>>,
-    dashboard: SocketAddr,
+    dashboards: [SocketAddr; 3],
+    /// The node whose status and dashboard the engineer reads.
+    pub(super) node: u64,
 }
 
 impl OnCall {
-    pub(super) async fn start() -> Self {
+    pub(super) async fn start(sites: [&str; 3]) -> Self {
         let mut cluster = Cluster::prepare(ClusterSettings {
             certificate_years: 1,
             ..ClusterSettings::standard()
         });
-        let [dashboard, address] = [(); 2].map(|()| free_address().unwrap());
-        let mut config =
-            std::fs::File::options().append(true).open(cluster.layout(1).config_path()).unwrap();
-        writeln!(config, "\n[dashboard]\nlisten = '{dashboard}'\nplain_text = 'on loopback only'")
+        let [dashboards @ .., address] = [(); 4].map(|()| free_address().unwrap());
+        for ((id, site), dashboard) in NODES.into_iter().zip(sites).zip(dashboards) {
+            cluster.set_site(id, site);
+            let path = cluster.layout(id).config_path();
+            let mut config = std::fs::File::options().append(true).open(path).unwrap();
+            writeln!(
+                config,
+                "\n[dashboard]\nlisten = '{dashboard}'\nplain_text = 'on loopback only'"
+            )
             .unwrap();
+        }
         form_with_tls_metrics(&mut cluster, &[(FEATURE, UNITS)]).await;
 
         let (webhook, notifications) = start_webhook();
@@ -58,14 +71,15 @@ impl OnCall {
             .spawn()
             .expect("there is no `prometheus-alertmanager` on the PATH: run `make slow T=pages`");
         let alertmanager = ChildGuard(alertmanager);
-        let mut on_call = Self { cluster, prometheus, alertmanager, notifications, dashboard };
+        let mut on_call =
+            Self { cluster, prometheus, alertmanager, notifications, dashboards, node: 1 };
         on_call
             .wait_for(
                 "sum(leasehold_ready) == 3 and on () job:leasehold_callers_went_without_total:max",
             )
             .await;
         assert!(on_call.alertmanager.0.try_wait().unwrap().is_none(), "Alertmanager has ended");
-        on_call.sign_in().await;
+        on_call.turn_to(1).await;
         on_call
     }
 
@@ -74,38 +88,73 @@ impl OnCall {
         wait_until(query, TIMEOUT, async || self.prometheus.value(query).await).await;
     }
 
-    /// The pager's notifications, each as its status, its alert, and its texts.
+    /// The firing alerts that the pager has got, except the lab's, each with its texts.
     pub(super) fn pages(&self) -> Vec<String> {
-        let notifications = self.notifications.lock().unwrap();
-        let pages = notifications.iter().filter(|sent| sent["receiver"] == "pager");
-        pages
-            .map(|page| {
-                let texts = &page["commonAnnotations"];
-                let parts = [
-                    &page["status"],
-                    &page["commonLabels"]["alertname"],
-                    &texts["summary"],
-                    &texts["description"],
-                ];
-                parts.map(|part| part.as_str().unwrap_or("(several)")).join(" ")
-            })
-            .collect()
+        let alerts = self.paged_alerts().into_iter();
+        let alerts = alerts.filter(|alert| alert["labels"]["client"] != LAB);
+        let describe = |alert: Value| {
+            let texts = &alert["annotations"];
+            let parts = [&alert["labels"]["alertname"], &texts["summary"], &texts["description"]];
+            parts.map(|part| part.as_str().unwrap()).join(" | ")
+        };
+        alerts.map(describe).collect()
     }
 
-    /// The headline of node 1's dashboard.
+    pub(super) fn has_paged_for_lab(&self) -> bool {
+        self.paged_alerts().iter().any(|alert| alert["labels"]["client"] == LAB)
+    }
+
+    pub(super) async fn is_paging(&self) -> bool {
+        let query = format!(r#"ALERTS{{severity="critical",alertstate="firing",client!="{LAB}"}}"#);
+        self.prometheus.value(&query).await.is_some()
+    }
+
+    pub(super) fn is_resolved(&self) -> bool {
+        self.pager_notifications().last().is_some_and(|last| last["status"] == "resolved")
+    }
+
+    fn paged_alerts(&self) -> Vec<Value> {
+        let notifications = self.pager_notifications().into_iter();
+        let alerts = notifications.flat_map(|sent| sent["alerts"].as_array().unwrap().clone());
+        alerts.filter(|alert| alert["status"] == "firing").collect()
+    }
+
+    fn pager_notifications(&self) -> Vec<Value> {
+        let notifications = self.notifications.lock().unwrap();
+        notifications.iter().filter(|sent| sent["receiver"] == "pager").cloned().collect()
+    }
+
+    pub(super) async fn assert_not_green(&mut self) {
+        let status = run_cli(&mut self.cluster, self.node, "admin", &["status"]).await;
+        let verdict = status.stdout.lines().next().unwrap_or_default();
+        let is_leaderless = status.code == Some(3) && status.stderr.contains("LEADER");
+        assert!(verdict.contains("FAILING") || is_leaderless, "{status:?}");
+        let (headline, overview) = (self.headline(), self.open("/"));
+        assert!(
+            !headline.contains("good") && !overview.contains("Nothing needs you"),
+            "{headline}"
+        );
+    }
+
     pub(super) fn headline(&self) -> String {
         let page = self.open("/");
         page.lines().find(|line| line.contains(r#"id="health""#)).expect(&page).to_owned()
     }
 
     pub(super) fn open(&self, path: &str) -> String {
-        self.curl(&["-b", "jar", &format!("{}{path}", self.dashboard)])
+        self.curl(&["-b", "jar", &format!("{}{path}", self.dashboard())])
     }
 
-    pub(super) async fn sign_in(&mut self) {
-        let link = run_admin(&mut self.cluster, 1, &["dashboard"]).await;
+    fn dashboard(&self) -> SocketAddr {
+        self.dashboards[NODES.iter().position(|id| *id == self.node).unwrap()]
+    }
+
+    /// Signs in at this node's dashboard.
+    pub(super) async fn turn_to(&mut self, node: u64) {
+        self.node = node;
+        let link = run_admin(&mut self.cluster, node, &["dashboard"]).await;
         let token = format!("token={}", link.trim().split_once("link=").unwrap().1);
-        let site = format!("http://{}", self.dashboard);
+        let site = format!("http://{}", self.dashboard());
         self.curl(&[
             "-c",
             "jar",
