@@ -18,6 +18,7 @@ use super::harness::*;
 use crate::calls::checkout_table::EXPIRY_BUCKET_MS;
 use crate::calls::slow_moves::RETRY_MEMORY_MS;
 use crate::message::{CheckoutItem, GrantorResponse};
+use crate::queue::wait_queue::PRIORITY_PERIOD_MS;
 use crate::receipt::ReceiptLine;
 
 /// A grantor whose lease has ended can't tell which calls other nodes have taken over. Regression:
@@ -247,6 +248,29 @@ fn a_unit_that_waited_with_a_denied_request_goes_to_the_node_that_recalled_it() 
     fixture.expect_denial(both);
     let new_request = fixture.checkout(3, &[("cpa", 1)]);
     assert_eq!(fixture.answer(new_request), None);
+}
+
+#[test]
+fn a_younger_request_does_not_inherit_a_recalled_unit_from_a_denied_one() {
+    let mut fixture = GrantorFixture::with_lease(vec![production_set("all", &[("cpa", 2)])]);
+    // Outside a priority window, a small request may pass a large one.
+    fixture.advance(PRIORITY_PERIOD_MS - fixture.now().steady.0);
+    fixture.draw_at(2, FIRST_POOL, 1);
+    fixture.freeze(2);
+    fixture.is_connected = false;
+    let two_units = fixture.submit(with_wait(450, checkout_item(2, &[("cpa", 2)])));
+    fixture.advance(400);
+    fixture.is_connected = true;
+    fixture.deliver_operation(&fixture.unanswered_operation());
+    fixture.is_connected = false;
+    let recall = Recall { pool: FIRST_POOL, units: 1, waited_ms: 5_000 };
+    assert_eq!(fixture.grantor.handle_recall(fixture.now(), &[recall]), []);
+    let younger = fixture.submit(with_wait(450, checkout_item(3, &[("cpa", 1)])));
+    fixture.advance(100);
+    fixture.expect_denial(two_units);
+    assert_eq!(fixture.grantor.headroom.recalled(FIRST_POOL), 1);
+    fixture.advance(400);
+    fixture.expect_denial(younger);
 }
 
 /// Until the old receipt of a call on substitute units has expired, its engine may still use the

@@ -86,12 +86,13 @@ impl Grantor {
         balance.free().saturating_sub(reserved)
     }
 
-    /// A request that leaves unserved may have kept free units from a recall. They go to the node that asked.
+    /// A request that leaves unserved may have kept free units from a recall. They go to the node
+    /// that asked, not to the younger requests behind it.
     pub(crate) fn pass_on_units_kept_for(&mut self, now: Moment, waiter: &Waiter) {
         for line in &waiter.lines {
             for pool in self.pools_for(&line.feature, waiter.scope) {
                 if self.has_remote_waiter_priority(now, pool) {
-                    let units = self.recallable_units(now, pool).min(line.units);
+                    let units = self.balances.free(pool).min(line.units);
                     self.headroom.yield_to_remote_waiters(pool, units);
                 }
             }
