@@ -86,7 +86,10 @@ pub async fn commit_with_retry(
     context: &NodeContext,
     command: Command,
 ) -> Result<Result<CommandOutcome, CommandRefusal>, Status> {
-    let propose = || context.propose(vec![command.clone()]);
+    let propose = || async {
+        context.require_answering_leader().await?;
+        context.propose(vec![command.clone()]).await
+    };
     let outcomes = retry_during_election(ORDER_TIMEOUT, was_not_executed, propose).await?;
     match outcomes.into_iter().next() {
         Some(CommandOutcome::Refused(refusal)) => Ok(Err(refusal)),

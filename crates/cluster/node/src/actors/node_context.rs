@@ -142,6 +142,22 @@ impl NodeContext {
             .ok_or_else(|| not_executed("no leader is known: is a majority of the nodes up?"))
     }
 
+    /// Like [`NodeContext::require_leader`], for an operator's order. An order that was sent to a silent
+    /// machine has an unknown result and can't be retried, so another node must first answer a probe.
+    ///
+    /// # Errors
+    /// `UNAVAILABLE`: no leader is known, or it does not answer.
+    pub async fn require_answering_leader(&self) -> Result<LeaderLocation, Status> {
+        let leader = self.require_leader().await?;
+        if let LeaderLocation::Remote(node) = leader
+            && let Err(error) = self.peers.probe(node).await
+            && !error.is_removal()
+        {
+            return Err(not_executed(format!("the leader can't be reached: {error}")));
+        }
+        Ok(leader)
+    }
+
     /// The cluster's voters, and whether each one answers this node.
     pub async fn poll_voters(&self) -> VoterHealth {
         self.probe_voters(false).await

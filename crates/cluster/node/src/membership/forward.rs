@@ -45,7 +45,7 @@ impl Membership {
         order: OperatorOrder,
         audit_entry: Option<v1::AuditEntry>,
     ) -> Result<bool, Status> {
-        match self.context.require_leader().await? {
+        match self.context.require_answering_leader().await? {
             LeaderLocation::Local => Ok(self.change_as_leader(member, change, order).await?),
             LeaderLocation::Remote(node) => Ok(self
                 .context

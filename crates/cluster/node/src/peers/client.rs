@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use leasehold_consensus::{Consensus, PeerGrpcChannel, is_node_removed_status};
+use leasehold_consensus::{Consensus, PeerGrpcChannel};
 use leasehold_history::MinuteRecord;
 use leasehold_leader::allocator::message::{HeartbeatRequest, OpenLeaseRequest};
 use leasehold_ledger::command::{Command, CommandOutcome, OperatorOrder};
@@ -38,12 +38,12 @@ use tonic::{Request, Status};
 
 use super::connect::Dialer;
 use super::deadline::send_with_deadline;
+use super::error::PeerError;
 use super::node_reports::{self, ReplicationLag};
 use super::tenant_use::ClusterTenantUse;
 use super::{MAX_RESPONSE_BYTES, MembershipChange, decode, encode};
 use crate::actors::proposals::lease_timeout;
 use crate::fanout::running_calls::{CallQuery, ClusterCalls};
-use crate::retry::{not_executed, was_not_executed};
 
 /// For receipts that are sent to another node. To transfer a checkout, that node needs a commit. An
 /// engine waits for its renewal meanwhile.
@@ -91,51 +91,6 @@ pub(super) enum PeerLane {
     Lease,
     /// For all other requests.
     General,
-}
-
-/// Why another node gave no answer.
-#[derive(Debug, thiserror::Error)]
-pub enum PeerError {
-    #[error("node {node} is not a member that this node knows")]
-    UnknownNode { node: NodeId },
-    #[error("this node belongs to no cluster yet")]
-    NoCluster,
-    #[error("the address of node {node} can't be used")]
-    InvalidAddress { node: NodeId, source: tonic::transport::Error },
-    #[error("node {node}: {}", .status.message())]
-    Call { node: NodeId, status: Status },
-}
-
-impl PeerError {
-    /// Whether a member of this cluster says that this node was removed from it.
-    #[must_use]
-    pub fn is_removal(&self) -> bool {
-        matches!(self, Self::Call { status, .. } if is_node_removed_status(status))
-    }
-
-    pub(crate) fn is_timeout(&self) -> bool {
-        matches!(self, Self::Call { status, .. } if status.code() == tonic::Code::DeadlineExceeded)
-    }
-
-    /// Whether the node runs an older release, which does not know the request.
-    pub(crate) fn is_unimplemented(&self) -> bool {
-        matches!(self, Self::Call { status, .. } if status.code() == tonic::Code::Unimplemented)
-    }
-}
-
-impl From<PeerError> for Status {
-    /// The error for a client whose request this node passed on to another node.
-    fn from(error: PeerError) -> Self {
-        match error {
-            PeerError::Call { status, .. } if was_not_executed(&status) => {
-                not_executed(status.message())
-            }
-            PeerError::Call { status, .. } => Self::new(status.code(), status.message()),
-            PeerError::UnknownNode { .. }
-            | PeerError::NoCluster
-            | PeerError::InvalidAddress { .. } => not_executed(error.to_string()),
-        }
-    }
 }
 
 impl Peers {

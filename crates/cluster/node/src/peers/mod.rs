@@ -18,6 +18,7 @@ mod connect;
 mod copies;
 mod deadline;
 mod describe;
+mod error;
 pub mod node_reports;
 pub mod pool_use;
 mod standby;
@@ -34,8 +35,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
-pub use client::{PeerError, Peers};
+pub use client::Peers;
 pub use connect::{DialError, Dialer};
+pub use error::PeerError;
 
 /// The size limit of an allocator's response. Most responses are small, because they list only the
 /// changes to a node's units. The largest one lists everything that a node holds, after the node

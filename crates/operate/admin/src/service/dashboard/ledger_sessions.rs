@@ -311,7 +311,10 @@ async fn commit_idempotent(
     context: &NodeContext,
     command: SignInCommand,
 ) -> Option<CommandOutcome> {
-    let propose = || context.propose(vec![Command::SignIn(command.clone())]);
+    let propose = || async {
+        context.require_answering_leader().await?;
+        context.propose(vec![Command::SignIn(command.clone())]).await
+    };
     retry_during_election(COMMIT_TIMEOUT, |_| true, propose).await.ok()?.pop()
 }
 

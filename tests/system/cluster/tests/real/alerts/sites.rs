@@ -205,8 +205,8 @@ async fn alerts_on_slow_peers_and_changing_leaders_fire_and_resolve() {
 #[ignore = "takes a minute: make slow T=alerts"]
 async fn an_alert_on_engines_that_can_not_reach_their_own_site_fires_and_resolves() {
     let settings = cluster_settings();
-    let cluster = Cluster::start(settings, 2, &[(FEATURE, 10)]).await;
-    let mut monitored = MonitoredCluster::new(cluster, 2);
+    let cluster = Cluster::start(settings, 3, &[(FEATURE, 10)]).await;
+    let mut monitored = MonitoredCluster::new(cluster, 3);
     let mut engines = EngineGroup::new();
     engines.add(1, &monitored.cluster.engine_config(&[2], "site-1"), LONG_CALLS);
     monitored.expect_alerts("the engines may still return", &[]).await;

@@ -158,6 +158,7 @@ async fn a_forgotten_node_shows_in_the_status_and_gets_no_log_once_its_secret_is
 async fn a_running_leader_that_has_left_our_control_is_removed_without_getting_the_new_secret() {
     let mut deployment = Deployment::with_secret().await;
     let nodes = deployment.form().await.nodes;
+    std::fs::create_dir(deployment.path("engine")).unwrap();
     let leader = deployment.operator(0).status().await.unwrap().leader.unwrap();
     let ours: Vec<_> = MACHINES.into_iter().filter(|machine| nodes[*machine] != leader).collect();
     let admin = deployment.ports[ours[0]].admin;
