@@ -47,6 +47,20 @@ pub struct CallError {
     pub detail: String,
 }
 
+const REFUSED_CERTIFICATE: &str = "the node refuses this engine's certificate";
+const EXPECTS_TLS: &str = "the node seems to expect TLS, but this client uses plain text: give it \
+                           the certificate of the cluster's CA (`ca`)";
+const WRONG_PORT: &str = "is this the operators' port? The engines' is 7400 by default";
+
+impl CallError {
+    /// Whether the text names a setting of this client as the cause, so that other advice would mislead.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn names_wrong_setting(&self) -> bool {
+        [REFUSED_CERTIFICATE, EXPECTS_TLS, WRONG_PORT].iter().any(|text| self.detail.contains(text))
+    }
+}
+
 impl fmt::Display for CallError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The text of a failed proof begins with the address.
@@ -293,11 +307,19 @@ impl Connection {
         if let Some(error @ ConnectorError::Proof { .. }) = connector_error(status) {
             return error.to_string();
         }
-        let detail = describe_status(status, self.last_rejection.reason_for(status));
+        match self.last_rejection.reason_for(status) {
+            Some(rejection @ CertificateRejection::WrongRole) => {
+                return format!("{REFUSED_CERTIFICATE}: {rejection}: {WRONG_PORT}");
+            }
+            Some(rejection) => return format!("{REFUSED_CERTIFICATE}: {rejection}"),
+            None => {}
+        }
+        if status.code() == Code::Unimplemented {
+            return format!("it does not serve engines: {WRONG_PORT}");
+        }
+        let detail = describe_status(status);
         if !self.connector.is_encrypted() && self.tls_port.explains(status, &detail) {
-            return "the node seems to expect TLS, but this client uses plain text: give it the \
-                    certificate of the cluster's CA (`ca`)"
-                .to_owned();
+            return EXPECTS_TLS.to_owned();
         }
         detail
     }
@@ -464,12 +486,8 @@ fn is_overload(status: &Status) -> bool {
 
 /// Formats `status` with its chain of source errors, because a bare message such as "transport
 /// error" does not help.
-fn describe_status(status: &Status, rejection: Option<CertificateRejection>) -> String {
+fn describe_status(status: &Status) -> String {
     let mut text = format!("{:?}: {}", status.code(), status.message());
-    if let Some(rejection) = rejection {
-        text.push_str(": the node refuses this engine's certificate: ");
-        text.push_str(&rejection.to_string());
-    }
     for cause in causes(status) {
         let cause = cause.to_string();
         if !text.contains(&cause) {

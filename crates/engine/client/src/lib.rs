@@ -74,6 +74,7 @@ pub use guard::{Guard, GuardProbe, GuardState};
 pub use leasehold_proto::v1::{PolicyRule, Reason};
 pub use leasehold_transport::PemSource;
 pub use leasehold_types::proof::{InvalidVendorKeys, VendorKeys};
+pub use nodes::unknown_site_warning;
 pub use observer::{Observer, Use};
 pub use released::connection::ReleasedConnection as Connection;
 pub use released::{book, machine};

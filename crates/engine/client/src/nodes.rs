@@ -8,6 +8,8 @@
 //! * **Renewed certificates.** It connects with the new one, and keeps the old connection until that works.
 //! * **DNS.** It refreshes the addresses of unused nodes, too, in case DNS fails with the node in use.
 
+use std::collections::BTreeSet;
+
 use leasehold_types::proof::VendorKeys;
 use leasehold_wire::v1::EngineNode;
 use tokio::task::JoinSet;
@@ -35,6 +37,8 @@ pub(crate) struct NodeConnections {
     certificate: Option<CertificateWatch>,
     /// The engine's own site (data center). Empty if it is not configured.
     site: String,
+    /// A list of nodes has shown whether that site exists.
+    is_site_checked: bool,
     learns_nodes: bool,
     next_discovery_ms: u64,
     /// The node that was asked for the list, until one arrives.
@@ -78,6 +82,7 @@ impl NodeConnections {
             nodes: nodes.collect::<Result<_, InvalidConfig>>()?,
             configured_count: config.endpoints.len(),
             site: config.site.clone(),
+            is_site_checked: false,
             dialer,
             certificate,
             learns_nodes: config.learns_nodes,
@@ -212,9 +217,18 @@ impl NodeConnections {
                 // A node that does not serve may have an old list.
                 if machine.router().state(by) == NodeState::Up && !nodes.is_empty() {
                     self.forget_unlisted(now_ms, &nodes, machine);
+                    self.check_site(&nodes);
                 }
                 nodes.iter().for_each(|listed| self.learn(listed, &nodes, machine));
             }
+        }
+    }
+
+    fn check_site(&mut self, list: &[EngineNode]) {
+        if !std::mem::replace(&mut self.is_site_checked, true)
+            && let Some(warning) = unknown_site_warning(&self.site, list)
+        {
+            tracing::warn!("{warning}");
         }
     }
 
@@ -254,4 +268,19 @@ impl NodeConnections {
             None => self.nodes.push(known),
         }
     }
+}
+
+/// The warning for an engine whose site has none of the listed nodes. Its name may be mistyped.
+#[doc(hidden)]
+#[must_use]
+pub fn unknown_site_warning(site: &str, list: &[EngineNode]) -> Option<String> {
+    let sites: BTreeSet<&str> = list.iter().map(|node| node.site.as_str()).collect();
+    (!site.is_empty() && !sites.is_empty() && !sites.contains(site)).then(|| {
+        format!(
+            "no node serves this engine's site `{}`, so its calls may go to any site: check the \
+             name; the sites that serve now are {}",
+            site.escape_debug(),
+            Vec::from_iter(sites).join(", ")
+        )
+    })
 }

@@ -4,6 +4,7 @@
 //! issues TLS certificates, and can shift the wall clock of the SDK's process with libfaketime.
 //! `scenario.rs` creates one environment for each scenario, and calls it for the steps.
 
+use std::fs::File;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
@@ -23,7 +24,7 @@ use crate::vendor;
 pub struct ScenarioEnvironment {
     pub(crate) nodes: [ScriptedNode; 2],
     cluster_state: watch::Sender<ScriptedClusterState>,
-    /// Holds the engine's PEM files, the vendor's keys, and the offset of the fake wall clock.
+    /// Holds the engine's PEM files, the vendor's keys, the runner's log, and the offset of the fake wall clock.
     directory: TempDir,
 }
 
@@ -59,6 +60,15 @@ impl ScenarioEnvironment {
             .replace("$tls", &files.join(" "))
             .replace("$cluster", &vendor::CLUSTER.to_string())
             .replace("$keys", &self.directory.path().display().to_string())
+    }
+
+    /// Creates the file for the runner's standard error.
+    pub(crate) fn create_log(&self) -> Result<File> {
+        Ok(File::create(self.path("log"))?)
+    }
+
+    pub(crate) fn log(&self) -> String {
+        std::fs::read_to_string(self.path("log")).unwrap_or_default()
     }
 
     pub(crate) fn statistic(&self, name: &str) -> Result<String> {

@@ -21,6 +21,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
+use crate::revoking_verifier::RevokingVerifier;
 use crate::vendor::ScriptedProof;
 
 const HTTP2: &[u8] = b"h2";
@@ -42,6 +43,10 @@ pub(crate) enum Handshake {
     Relays(SocketAddr),
     TlsProxy(SocketAddr),
     TcpProxy(SocketAddr),
+    /// It answers the engine's certificate with the alert `certificate_revoked`.
+    Revokes,
+    /// It serves none of the engines' APIs.
+    OperatorsPort,
 }
 
 /// A node's TLS settings. They outlast its restart, so an SDK can resume a TLS session.
@@ -49,6 +54,7 @@ pub(crate) enum Handshake {
 pub(crate) struct NodeTls {
     server: ServerConfig,
     tls12_server: ServerConfig,
+    revoking_server: ServerConfig,
     /// For connections to the other node.
     client: ClientConfig,
     first_frame: OnceLock<Vec<u8>>,
@@ -60,6 +66,8 @@ impl Handshake {
     pub(crate) fn from_step(tokens: &[&str]) -> Result<Self> {
         Ok(match *tokens {
             ["is", "a", "mock"] => Self::Mock,
+            ["is", "the", "operators'", "port"] => Self::OperatorsPort,
+            ["revokes", "the", "certificate"] => Self::Revokes,
             ["is", "old"] => Self::OldNode,
             ["proves", "over", "TLS", "1.2"] => Self::OldTls,
             ["proves", proof] => {
@@ -80,7 +88,10 @@ impl Handshake {
         mut tcp: TcpStream,
     ) -> Result<Option<EngineStream>> {
         let stream = match self {
-            Self::Mock | Self::OldNode => accept(&tls.server, &[HTTP2], tcp).await?,
+            Self::Mock | Self::OldNode | Self::OperatorsPort => {
+                accept(&tls.server, &[HTTP2], tcp).await?
+            }
+            Self::Revokes => accept(&tls.revoking_server, &[HTTP2], tcp).await?,
             Self::Proves(proof) => {
                 let make_frame = |binding| {
                     let frame = proof.frame(&binding)?;
@@ -130,6 +141,9 @@ impl NodeTls {
         Ok(Self {
             server: server_config(&[&TLS13, &TLS12])?,
             tls12_server: server_config(&[&TLS12])?,
+            revoking_server: ServerConfig::builder()
+                .with_client_cert_verifier(Arc::new(RevokingVerifier(verifier.clone())))
+                .with_single_cert(chain.clone(), key.clone_key())?,
             client: ClientConfig::builder()
                 .with_root_certificates(roots)
                 .with_client_auth_cert(chain, key)?,

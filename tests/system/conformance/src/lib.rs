@@ -7,6 +7,7 @@
 mod cluster_state;
 mod environment;
 mod handshake;
+mod revoking_verifier;
 mod runner;
 mod scenario;
 mod scripted_node;

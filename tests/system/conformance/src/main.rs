@@ -78,15 +78,9 @@ fn play_all(jobs: usize, scenarios: &[PathBuf], runner: &[String]) -> Result<()>
     Ok(())
 }
 
-/// Plays one scenario file. The runner's standard error is shown only if the scenario fails.
 fn play_file(file: &Path, runner: &[String]) -> Result<()> {
-    let mut command = build_command(runner);
-    let log = tempfile::NamedTempFile::new()?;
-    command.stderr(log.reopen()?);
     let scenario = std::fs::read_to_string(file).context("reading the scenario")?;
-    play_scenario(&scenario, command).map_err(|failure| {
-        anyhow::anyhow!("{failure:#}\n{}", std::fs::read_to_string(log.path()).unwrap_or_default())
-    })
+    play_scenario(&scenario, build_command(runner))
 }
 
 fn build_command(argv: &[String]) -> Command {

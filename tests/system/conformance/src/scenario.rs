@@ -13,7 +13,7 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use rustix::process::Signal;
 
 use crate::{ScenarioEnvironment, SdkRunner};
@@ -25,9 +25,19 @@ const EVENTUALLY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Plays a scenario with a runner that `command` starts. The runner must end without an error.
 ///
 /// # Errors
-/// The first step whose result is not the expected one.
+/// The first step whose result is not the expected one, and the runner's standard error.
 pub fn play_scenario(scenario: &str, mut command: Command) -> Result<()> {
     let mut environment = ScenarioEnvironment::new()?;
+    command.stderr(environment.create_log()?);
+    play_steps(scenario, command, &mut environment)
+        .map_err(|failure| anyhow!("{failure:#}\n{}", environment.log()))
+}
+
+fn play_steps(
+    scenario: &str,
+    mut command: Command,
+    environment: &mut ScenarioEnvironment,
+) -> Result<()> {
     // The fake clock must be preloaded before the runner starts.
     if scenario.contains("\nprocess sets its wall clock") {
         environment.fake_wall_clock(&mut command)?;
@@ -35,8 +45,7 @@ pub fn play_scenario(scenario: &str, mut command: Command) -> Result<()> {
     let mut runner = SdkRunner::start(&mut command)?;
     for (number, line) in (1..).zip(scenario.lines()) {
         if !line.is_empty() && !line.starts_with('#') {
-            let checked =
-                check_line(&environment.expand_variables(line), &mut environment, &mut runner);
+            let checked = check_line(&environment.expand_variables(line), environment, &mut runner);
             checked.with_context(|| format!("line {number}: {line}"))?;
         }
     }
@@ -77,6 +86,14 @@ fn run_step(
         ["b", step @ ..] => return environment.nodes[1].run_step(step),
         ["cluster", statistic] => return environment.statistic(statistic),
         ["all", "get", "new", "certificates"] => environment.replace_certificates()?,
+        ["process", "logged", pattern] => {
+            let log = environment.log();
+            return Ok(log
+                .lines()
+                .filter(|line| matches_expected(line, pattern))
+                .count()
+                .to_string());
+        }
         ["process", "stops"] => runner.signal(Signal::STOP)?,
         ["process", "continues"] => runner.signal(Signal::CONT)?,
         ["process", "ends"] => runner.finish()?,

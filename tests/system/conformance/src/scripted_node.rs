@@ -69,6 +69,8 @@ struct NodeScript {
     handshake: Handshake,
     /// Makes the answer to a start check provisional.
     is_isolated: bool,
+    /// The answer to `ListNodes`.
+    listed_nodes: Vec<v1::EngineNode>,
 }
 
 impl NodeScript {
@@ -141,6 +143,10 @@ impl ScriptedNode {
                 script.send_modify(|script| script.eviction_rule = Some(rule));
             }
             ["is", "isolated"] => script.send_modify(|script| script.is_isolated = true),
+            ["lists", address, "at", site] => {
+                let node = v1::EngineNode { address: address.to_owned(), site: site.to_owned() };
+                script.send_modify(|script| script.listed_nodes.push(node));
+            }
             ["holds", kind] => {
                 script.send_modify(|script| kind.clone_into(&mut script.delayed_kind))
             }
@@ -221,7 +227,9 @@ impl ScriptedService {
         let service = service_fn(move |request: hyper::Request<Incoming>| -> BoxFuture<_, _> {
             self.script.send_modify(|script| script.count("requests", 1));
             let is_check = request.uri().path().contains(start_check_server::SERVICE_NAME);
-            if is_check && handshake != Handshake::OldNode {
+            if handshake == Handshake::OperatorsPort {
+                Box::pin(async { Ok(Status::unimplemented("").into_http()) })
+            } else if is_check && handshake != Handshake::OldNode {
                 Box::pin(start_check.call(request))
             } else {
                 // This answers UNIMPLEMENTED to the requests of other services.
@@ -364,7 +372,9 @@ impl Licensing for ScriptedService {
         &self,
         _: Request<v1::ListNodesRequest>,
     ) -> ScriptedResponse<v1::ListNodesResponse> {
-        Ok(Response::new(v1::ListNodesResponse::default()))
+        self.script.send_modify(|script| script.count("discoveries", 1));
+        let nodes = self.script.borrow().listed_nodes.clone();
+        Ok(Response::new(v1::ListNodesResponse { nodes, ..Default::default() }))
     }
 }
 

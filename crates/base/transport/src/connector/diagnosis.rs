@@ -62,10 +62,7 @@ impl Connector {
         let socket = self.handshake(tcp, uri).await?;
         verify_peer(&socket, expected).map_err(PeerConnectError::WrongPeer)?;
         let last_rejection = LastCertificateRejection::default();
-        Ok((
-            TokioIo::new(WatchedSocket { socket, last_rejection: last_rejection.clone() }),
-            last_rejection,
-        ))
+        Ok((TokioIo::new(WatchedSocket::new(socket, last_rejection.clone())), last_rejection))
     }
 }
 

@@ -111,6 +111,8 @@ pub enum ConnectorError {
     Expired { certificate: PathBuf, until: String },
     #[error("{host}:{port} has not proved that the vendor licenses its cluster: {source}")]
     Proof { host: String, port: u16, source: ProofError },
+    #[error("no connection, because the node has just refused the certificate: {0}")]
+    Rejected(watched::CertificateRejection),
 }
 
 impl ConnectorError {

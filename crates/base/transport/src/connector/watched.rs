@@ -3,17 +3,21 @@
 //!
 //! With TLS 1.3, that alert arrives after the client has finished its handshake. It surfaces as a
 //! read error, and HTTP/2 may then report only that the connection is closed.
+//!
+//! A rejection rarely passes by itself, and each handshake costs the server a signature. So while
+//! rejections go on, the pauses between connections grow.
 
 use std::error::Error;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use std::{fmt, io};
 
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Instant;
 use tonic::codegen::http::Uri;
 use tower::Service;
 
@@ -30,18 +34,52 @@ pub struct WatchedConnector {
 
 /// Why the newest connection was closed, if the other side rejected this side's certificate.
 #[derive(Clone, Debug, Default)]
-pub struct LastCertificateRejection(Arc<Mutex<Option<CertificateRejection>>>);
+pub struct LastCertificateRejection(Arc<Mutex<Option<Rejections>>>);
+
+/// The rejections of several connections in a row.
+#[derive(Clone, Copy, Debug)]
+struct Rejections {
+    reason: CertificateRejection,
+    first_at: Instant,
+    last_at: Instant,
+}
+
+/// The pause after a rejection is half of the time for which they have gone on, up to this.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// A connection that records the other side's TLS alert about the certificate.
 #[derive(Debug)]
 pub struct WatchedSocket {
-    pub(super) socket: Socket,
-    pub(super) last_rejection: LastCertificateRejection,
+    socket: Socket,
+    last_rejection: LastCertificateRejection,
+    has_read: bool,
+}
+
+impl WatchedSocket {
+    pub(super) fn new(socket: Socket, last_rejection: LastCertificateRejection) -> Self {
+        Self { socket, last_rejection, has_read: false }
+    }
+
+    /// The other side closes the connection after its alert, so a write may fail before that is read.
+    fn poll_written<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        write: impl FnOnce(Pin<&mut Socket>, &mut Context<'_>) -> Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        let written = ready!(write(Pin::new(&mut self.socket), cx));
+        let is_closed = written.as_ref().is_err_and(|error| {
+            matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset)
+        });
+        if is_closed && !self.has_read {
+            let _ = ready!(Pin::new(self).poll_read(cx, &mut ReadBuf::new(&mut [0])));
+        }
+        Poll::Ready(written)
+    }
 }
 
 impl Connector {
     /// Returns a connector that records certificate rejections, and a handle to read that record.
-    /// Use the connector for one address only, because each new connection resets the record.
+    /// Use the connector for one address only, because the record also sets the pauses.
     #[must_use]
     pub fn watched(self) -> (WatchedConnector, LastCertificateRejection) {
         let last_rejection = LastCertificateRejection::default();
@@ -72,11 +110,36 @@ impl LastCertificateRejection {
     /// did.
     #[must_use]
     pub fn recorded(&self) -> Option<CertificateRejection> {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lock().map(|rejections| rejections.reason)
     }
 
-    fn set(&self, rejection: Option<CertificateRejection>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = rejection;
+    fn record(&self, reason: CertificateRejection) {
+        let mut rejections = self.lock();
+        let last_at = Instant::now();
+        let first_at = rejections.map_or(last_at, |earlier| earlier.first_at);
+        *rejections = Some(Rejections { reason, first_at, last_at });
+    }
+
+    /// Fails during the pause after a rejection.
+    fn begin_connection(&self) -> Result<(), ConnectorError> {
+        match *self.lock() {
+            Some(Rejections { reason, first_at, last_at })
+                if last_at.elapsed() < ((last_at - first_at) / 2).min(PAUSE_MAX) =>
+            {
+                Err(ConnectorError::Rejected(reason))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// A connection has worked, or could not be opened. A new attempt alone changes nothing, because
+    /// the requests of the last one may not have looked up their reason yet.
+    fn clear(&self) {
+        *self.lock() = None;
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Rejections>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -93,10 +156,14 @@ impl Service<Uri> for WatchedConnector {
         let connecting = self.connector.call(uri);
         let last_rejection = self.last_rejection.clone();
         Box::pin(async move {
-            // The record is only about the newest connection.
-            last_rejection.set(None);
-            let socket = connecting.await?.into_inner();
-            Ok(TokioIo::new(WatchedSocket { socket, last_rejection }))
+            last_rejection.begin_connection()?;
+            let socket = connecting.await.inspect_err(|error| {
+                match CertificateRejection::from_error(error) {
+                    Some(reason) => last_rejection.record(reason),
+                    None => last_rejection.clear(),
+                }
+            })?;
+            Ok(TokioIo::new(WatchedSocket::new(socket.into_inner(), last_rejection)))
         })
     }
 }
@@ -110,7 +177,12 @@ impl AsyncRead for WatchedSocket {
         let this = self.get_mut();
         let read = ready!(Pin::new(&mut this.socket).poll_read(cx, buffer));
         if let Err(error) = &read {
-            this.last_rejection.set(CertificateRejection::from_error(error));
+            if let Some(reason) = CertificateRejection::from_error(error) {
+                this.last_rejection.record(reason);
+            }
+        } else if !this.has_read && !buffer.filled().is_empty() {
+            this.has_read = true;
+            this.last_rejection.clear();
         }
         Poll::Ready(read)
     }
@@ -122,7 +194,7 @@ impl AsyncWrite for WatchedSocket {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().socket).poll_write(cx, bytes)
+        self.get_mut().poll_written(cx, |socket, cx| socket.poll_write(cx, bytes))
     }
 
     fn poll_write_vectored(
@@ -130,7 +202,7 @@ impl AsyncWrite for WatchedSocket {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().socket).poll_write_vectored(cx, slices)
+        self.get_mut().poll_written(cx, |socket, cx| socket.poll_write_vectored(cx, slices))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -138,7 +210,7 @@ impl AsyncWrite for WatchedSocket {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().socket).poll_flush(cx)
+        self.get_mut().poll_written(cx, AsyncWrite::poll_flush)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -210,6 +282,21 @@ impl fmt::Display for CertificateRejection {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn connections_become_rare_while_the_certificate_is_rejected() {
+        let rejections = LastCertificateRejection::default();
+        let mut connected_at_s = Vec::new();
+        for second in 0..60 {
+            if rejections.begin_connection().is_ok() {
+                connected_at_s.push(second);
+                rejections.record(CertificateRejection::Revoked);
+            }
+            assert_eq!(rejections.recorded(), Some(CertificateRejection::Revoked));
+            tokio::time::advance(Duration::from_secs(1)).await;
+        }
+        assert_eq!(connected_at_s, [0, 1, 2, 3, 5, 8, 12, 18, 27, 37, 47, 57]);
+    }
 
     #[test]
     fn only_a_tls_alert_about_the_certificate_counts_as_its_rejection() {

@@ -156,6 +156,9 @@ impl PeerCheck<'_> {
                 );
                 StepFinding::new(seen, self.certificate_repair(fault))
             }
+            PeerConnectError::Connect(ConnectorError::Rejected(rejection)) => {
+                self.rejected_certificate_finding(rejection)
+            }
             PeerConnectError::Connect(ConnectorError::Expired { until, .. }) => StepFinding::new(
                 format!(
                     "the certificate of node {from} itself has expired: it was valid until {until}"

@@ -11,8 +11,8 @@ use leasehold_transport::{Connector, was_never_connected};
 use leasehold_wire::v1;
 use leasehold_wire::v1::admin_client::AdminClient;
 use leasehold_wire::v1::licensing_client::LicensingClient;
-use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Status};
 
 use super::Failure;
 use super::print::print_notice;
@@ -54,6 +54,9 @@ pub(super) async fn require_development_node(
         Ok(Err(status)) if was_never_connected(&status) => {
             format!("no node runs at {address}. To try Leasehold, start `leasehold serve --dev`")
         }
+        Ok(Err(status)) if status.code() == Code::Unimplemented => {
+            return Err(Failure::usage(format!("{address} {}", api.wrong_port())));
+        }
         Ok(Ok(false) | Err(_)) => format!("{address} is no development node"),
         Err(_) => format!("{address} gave no answer in {} s", ANSWER_TIMEOUT.as_secs()),
     };
@@ -92,6 +95,17 @@ impl Api {
                 client.status(v1::StatusRequest::default()).await?.get_ref().is_development
             }
         })
+    }
+
+    fn wrong_port(self) -> &'static str {
+        match self {
+            Self::Engines => {
+                "does not serve engines: is it the operators' port? The engines' is 7400 by default"
+            }
+            Self::Admin => {
+                "does not serve operators: is it the engines' port? The operators' is 7401 by default"
+            }
+        }
     }
 
     /// Names the options with which a command reaches a production node.

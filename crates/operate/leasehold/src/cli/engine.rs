@@ -280,9 +280,7 @@ async fn take_first_answering(nodes: &mut Vec<Connection>) -> Result<Connection,
 }
 
 /// Returns the first node that answers, and its list of the cluster's nodes.
-pub(super) async fn list_nodes(
-    config: &ClientConfig,
-) -> Result<(Connection, Vec<v1::EngineNode>), Failure> {
+async fn list_nodes(config: &ClientConfig) -> Result<(Connection, Vec<v1::EngineNode>), Failure> {
     let mut nodes = Connection::to_all(config).map_err(anyhow::Error::from)?;
     let node = take_first_answering(&mut nodes).await?;
     let list = node.list_nodes().await.map_err(|error| request_failure(&error))?;
@@ -335,7 +333,7 @@ fn unknown_response_failure() -> Failure {
 }
 
 /// Returns the error for a request that failed as a whole, without an answer for its item.
-fn request_failure(error: &CallError) -> Failure {
+pub(super) fn request_failure(error: &CallError) -> Failure {
     #[allow(clippy::wildcard_enum_match_arm, reason = "the API's table: all others may be retried")]
     match error.code {
         Code::InvalidArgument
@@ -343,6 +341,7 @@ fn request_failure(error: &CallError) -> Failure {
         | Code::PermissionDenied
         | Code::Unimplemented => Failure::failed(error.to_string()),
         Code::DeadlineExceeded => Failure::unreachable(error.to_string()),
+        _ if error.names_wrong_setting() => Failure::unreachable(error.to_string()),
         _ => Failure::unreachable(format!(
             "{error}; check that the node runs, that this is its engines' port, and that --ca or \
              --plain-text fits it"

@@ -1,12 +1,13 @@
 //! `leasehold run` at a development node with one unit.
 
-use std::io::{BufRead, BufReader};
-use std::process::{Child, Command, Stdio};
+use std::io::{BufRead, BufReader, Lines, Write};
+use std::net::TcpListener;
+use std::process::{Child, ChildStdout, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::development::{DevelopmentNode, json_of};
-use crate::{assert_refused, program, run};
+use crate::{PROGRAM, assert_refused, program, run};
 
 fn licensed(node: &DevelopmentNode, options: &[&str], script: &str) -> Command {
     let mut command = program();
@@ -56,15 +57,103 @@ fn lines_of_work_are_billed_and_each_mistake_is_named() {
     let errors = String::from_utf8_lossy(&output.stderr);
     let named: Vec<u8> = (1..8).filter(|line| errors.contains(&format!("line {line} "))).collect();
     assert_eq!((output.status.code(), named), (Some(0), vec![3, 4, 5]), "{errors}");
+    assert_billed(&node, 321);
+}
+
+/// A shell within the shell stands for the engine. At SIGTERM, it reports work, and waits for its input to end.
+const ENGINE_IN_A_SHELL: &str = r#"sh -c '
+    stop() { echo stopping; cat; echo cpa cpa_results=5 > "$LEASEHOLD_WORK"; exit; }
+    trap stop TERM; sleep 600 & echo started; wait'; true"#;
+
+fn start_with_output(command: &mut Command) -> (Child, Lines<BufReader<ChildStdout>>) {
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let lines = BufReader::new(child.stdout.take().unwrap()).lines();
+    (child, lines)
+}
+
+fn assert_billed(node: &DevelopmentNode, cpa_results: u64) {
     let totals = run(&["usage", "totals", "--csv", "--admin", node.address("admin")]);
-    assert!(String::from_utf8_lossy(&totals.stdout).contains("cpa_results,321,"), "{totals:?}");
+    let expected = format!("cpa_results,{cpa_results},");
+    assert!(String::from_utf8_lossy(&totals.stdout).contains(&expected), "{totals:?}");
+}
+
+fn assert_job_ends_before_its_unit_is_free(stop: impl Fn(&DevelopmentNode, &Child)) {
+    let folder = tempfile::tempdir().unwrap();
+    let node = DevelopmentNode::start(folder.path(), &["--features", "cpa=1"]);
+    let (mut holder, mut lines) = start_with_output(&mut licensed(&node, &[], ENGINE_IN_A_SHELL));
+    assert_eq!(lines.next().unwrap().unwrap(), "started");
+    stop(&node, &holder);
+    assert_eq!(lines.next().unwrap().unwrap(), "stopping");
+    assert_eq!(licensed(&node, &[], "true").status().unwrap().code(), Some(75));
+    assert_eq!(holder.wait().unwrap().code(), Some(143));
+    // The output ends only when `sleep` has ended, too.
+    assert!(lines.next().is_none());
+    assert!(licensed(&node, &[], "true").status().unwrap().success());
+    assert_billed(&node, 5);
 }
 
 #[test]
-fn an_evicted_command_is_terminated() {
+fn a_stopped_job_ends_whole_before_its_unit_is_free() {
+    assert_job_ends_before_its_unit_is_free(|_, holder| {
+        kill_process(Pid::from_child(holder), Signal::TERM).unwrap();
+    });
+}
+
+#[test]
+fn an_evicted_job_ends_whole_before_its_unit_is_free() {
+    assert_job_ends_before_its_unit_is_free(|node, _| {
+        json_of(&["evict", "--feature=cpa", "--reason=test", "--admin", node.address("admin")]);
+    });
+}
+
+#[test]
+fn a_daemon_holds_up_no_stop_and_a_background_process_no_normal_end() {
     let folder = tempfile::tempdir().unwrap();
     let node = DevelopmentNode::start(folder.path(), &["--features", "cpa=1"]);
-    let holder = start_holder(&node);
-    json_of(&["evict", "--feature=cpa", "--reason=test", "--admin", node.address("admin")]);
-    assert_eq!(exit_code(holder), Some(143));
+    let daemon = "exec 3<&0; setsid sh -c 'echo started; exec cat' <&3 & wait";
+    let background = "exec 3<&0; cat <&3 & echo started";
+    for (script, code) in [(daemon, 143), (background, 0)] {
+        let (mut holder, mut lines) = start_with_output(&mut licensed(&node, &[], script));
+        assert_eq!(lines.next().unwrap().unwrap(), "started");
+        if script == daemon {
+            kill_process(Pid::from_child(&holder), Signal::TERM).unwrap();
+        }
+        let mut input = holder.stdin.take().unwrap();
+        assert_eq!(holder.wait().unwrap().code(), Some(code));
+        writeln!(input, "still here").unwrap();
+        assert_eq!(lines.next().unwrap().unwrap(), "still here");
+    }
+}
+
+#[test]
+fn a_script_without_interpreter_runs_without_a_writable_folder_and_with_sigchld_ignored() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = DevelopmentNode::start(folder.path(), &["--features", "cpa=1"]);
+    // A shell writes the script: a file that this process had open could be busy.
+    let caller = r#"
+        echo 'echo cpa cpa_results=$1 > "$LEASEHOLD_WORK"; exit 4' > job; chmod +x job
+        TMPDIR=/nowhere exec env --ignore-signal=CHLD "$0" run cpa --engines "$1" -- ./job 8"#;
+    let mut command = Command::new("sh");
+    command.args(["-c", caller, PROGRAM, node.address("engines")]).current_dir(folder.path());
+    let status = command.env_clear().env("PATH", "/usr/bin:/bin").status().unwrap();
+    assert_eq!(status.code(), Some(4));
+    assert_billed(&node, 8);
+}
+
+#[test]
+fn a_wrong_site_or_port_is_named_and_a_silent_address_is_not_awaited() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = DevelopmentNode::start(folder.path(), &["--features", "cpa=1"]);
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let engines = format!("--engines={},{}", silent.local_addr().unwrap(), node.address("engines"));
+    let output = run(&["run", "cpa", "--plain-text", &engines, "--site=dev", "--", "true"]);
+    assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
+    let mistyped = ["run", "cpa", "--engines", node.address("engines"), "--site=dve", "--", "true"];
+    assert_refused(&mistyped, 0, &["site `dve`", "are dev"]);
+    assert_refused(
+        &["checkout", "cpa", "--engines", node.address("admin")],
+        2,
+        &["operators' port"],
+    );
+    assert_refused(&["status", "--admin", node.address("engines")], 2, &["engines' port"]);
 }

@@ -6,34 +6,42 @@ use std::io;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, getpgrp, kill_process};
+use rustix::process::{Signal, getpgrp, getpid};
 use rustix::termios::tcgetpgrp;
-use tokio::process::Child;
 use tokio::signal::unix::{self, SignalKind};
 
-const FORWARDED: [Signal; 6] =
+use super::processes;
+
+pub(super) const FORWARDED: [Signal; 6] =
     [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];
+/// The others may also ask for a reload or a report.
+pub(super) const STOPS: [Signal; 3] = [Signal::INT, Signal::QUIT, Signal::TERM];
 
 pub(super) struct Signals(Vec<(Signal, unix::Signal)>);
+
+#[derive(Clone, Copy)]
+pub(super) struct Received {
+    pub(super) signal: Signal,
+    /// The terminal has sent it to each process of our group.
+    pub(super) is_from_terminal: bool,
+}
 
 impl Signals {
     /// A signal that is ignored, as under `nohup`, stays so, and the command inherits that.
     pub(super) fn listen() -> io::Result<Self> {
-        let ignored = ignored_signals().unwrap_or(0);
-        let handled =
-            FORWARDED.into_iter().filter(|signal| ignored & (1 << (signal.as_raw() - 1)) == 0);
+        let handled = FORWARDED.into_iter().filter(|signal| !processes::ignores(getpid(), *signal));
         let streams = handled
             .map(|signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?)));
         streams.collect::<io::Result<_>>().map(Self)
     }
 
-    pub(super) async fn next(&mut self) -> Signal {
+    pub(super) async fn next(&mut self) -> Received {
         poll_fn(|context| {
             let mut streams = self.0.iter_mut();
-            let received = streams.find_map(|(signal, stream)| {
+            let signal = streams.find_map(|(signal, stream)| {
                 stream.poll_recv(context).is_ready().then_some(*signal)
             });
-            received.map_or(Poll::Pending, Poll::Ready)
+            signal.map(Received::now).map_or(Poll::Pending, Poll::Ready)
         })
         .await
     }
@@ -42,7 +50,7 @@ impl Signals {
     pub(super) async fn next_stop(&mut self) {
         let counts_from = Instant::now() + Duration::from_secs(1);
         loop {
-            let is_stop = [Signal::INT, Signal::QUIT, Signal::TERM].contains(&self.next().await);
+            let is_stop = STOPS.contains(&self.next().await.signal);
             if is_stop && counts_from <= Instant::now() {
                 return;
             }
@@ -50,24 +58,25 @@ impl Signals {
     }
 }
 
-pub(super) fn forward(signal: Signal, child: &Child) {
-    // A terminal sends these to the command, too, and many programs abort at a second Ctrl-C.
-    if [Signal::INT, Signal::QUIT].contains(&signal) && is_in_foreground() {
-        return;
+impl Received {
+    pub(super) fn now(signal: Signal) -> Self {
+        let has_key = [Signal::INT, Signal::QUIT].contains(&signal);
+        Self { signal, is_from_terminal: has_key && is_in_foreground() }
     }
-    if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
-        // The command may have just ended.
-        let _ = kill_process(pid, signal);
+
+    pub(super) fn is_ctrl_c(self) -> bool {
+        self.is_from_terminal && self.signal == Signal::INT
+    }
+}
+
+/// Ends this process by SIGINT. A shell goes on with its script if a command exits after Ctrl-C, with any code.
+pub(super) fn end_by_interrupt() {
+    // The kernel lets no signal end PID 1.
+    if !getpid().is_init() {
+        let _ = signal_hook::low_level::emulate_default_handler(Signal::INT.as_raw());
     }
 }
 
 fn is_in_foreground() -> bool {
     File::open("/dev/tty").is_ok_and(|terminal| tcgetpgrp(terminal) == Ok(getpgrp()))
-}
-
-/// The mask of `proc_pid_status(5)`, whose lowest bit is signal 1.
-fn ignored_signals() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
-    u64::from_str_radix(mask.trim(), 16).ok()
 }

@@ -1,11 +1,15 @@
-//! The named pipe through which the command of `leasehold run` reports its work, line by line.
+//! The pipe through which the command of `leasehold run` reports its work, line by line.
 
+use std::fs::{File, Permissions};
 use std::io;
-use std::path::PathBuf;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
 
-use leasehold_client::{Guard, Usage};
+use leasehold_client::{Guard, Usage, new_request_id};
 use leasehold_types::limits::COUNT_PER_REPORT_MAX;
-use rustix::fs::{CWD, Mode, mkfifoat};
+use rustix::fs::{CWD, Mode, fchmod, mkfifoat};
+use rustix::io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
 use tempfile::TempDir;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
@@ -16,28 +20,65 @@ use crate::cli::print::print_notice;
 const LINE_BYTES_MAX: usize = 4_096;
 /// The most that a pipe can hold, so that one read empties it.
 const PIPE_BYTES_MAX: usize = 1 << 20;
-const PIPE_NAME: &str = "work";
+/// Anyone who finds the pipe may write, because the command may become another user.
+const PIPE_MODE: Mode = Mode::from_raw_mode(0o622);
+/// Others can't list the folder, so the pipe's name is a secret.
+const FOLDER_MODE: u32 = 0o711;
+/// Scripts use the descriptors up to 9 for themselves, and shells a few more.
+const INHERITED_DESCRIPTOR_MIN: i32 = 50;
 
 pub(super) struct WorkPipe {
-    folder: TempDir,
     pipe: pipe::Receiver,
+    path: PathBuf,
+    /// The folder's lock, or the descriptor that the command inherits.
+    _descriptor: OwnedFd,
+    _folder: Option<TempDir>,
     /// The line whose end has not arrived yet.
     line: Vec<u8>,
     line_number: u64,
 }
 
 impl WorkPipe {
+    /// A named pipe is better, because some programs close the descriptors that they inherit.
     pub(super) fn create() -> io::Result<Self> {
-        let folder = TempDir::with_prefix("leasehold-run-")?;
-        let path = folder.path().join(PIPE_NAME);
-        mkfifoat(CWD, &path, Mode::RUSR | Mode::WUSR)?;
-        // As a writer itself, this process sees no end of file between two writers.
-        let pipe = pipe::OpenOptions::new().read_write(true).open_receiver(path)?;
-        Ok(Self { folder, pipe, line: Vec::new(), line_number: 0 })
+        Self::create_named().or_else(|_| Self::create_inherited())
     }
 
-    pub(super) fn path(&self) -> PathBuf {
-        self.folder.path().join(PIPE_NAME)
+    fn create_named() -> io::Result<Self> {
+        let folder = TempDir::with_prefix("leasehold-run-")?;
+        // `systemd-tmpfiles` skips a folder that is locked. Some file systems have no such locks.
+        let lock = File::open(folder.path())?;
+        let _ = lock.try_lock_shared();
+        lock.set_permissions(Permissions::from_mode(FOLDER_MODE))?;
+        let secret = hex::encode(new_request_id().map_err(io::Error::other)?);
+        let path = folder.path().join(format!("work-{secret}"));
+        mkfifoat(CWD, &path, PIPE_MODE)?;
+        // As a writer itself, this process sees no end of file between two writers.
+        let pipe = pipe::OpenOptions::new().read_write(true).open_receiver(&path)?;
+        Self::new(pipe, path, lock.into(), Some(folder))
+    }
+
+    fn create_inherited() -> io::Result<Self> {
+        let (reader, writer) = io::pipe()?;
+        let inherited = fcntl_dupfd_cloexec(writer, INHERITED_DESCRIPTOR_MIN)?;
+        fcntl_setfd(&inherited, FdFlags::empty())?;
+        let path = format!("/dev/fd/{}", inherited.as_raw_fd()).into();
+        Self::new(pipe::Receiver::from_owned_fd(reader.into())?, path, inherited, None)
+    }
+
+    fn new(
+        pipe: pipe::Receiver,
+        path: PathBuf,
+        descriptor: OwnedFd,
+        folder: Option<TempDir>,
+    ) -> io::Result<Self> {
+        fchmod(&pipe, PIPE_MODE)?;
+        let line = Vec::new();
+        Ok(Self { pipe, path, _descriptor: descriptor, _folder: folder, line, line_number: 0 })
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
     }
 
     /// Waits for input, and reports its lines. Canceling this loses nothing.
@@ -48,13 +89,16 @@ impl WorkPipe {
         Ok(())
     }
 
-    /// Reports what is left after the command has ended.
-    pub(super) fn report_rest(mut self, license: &Guard) {
+    /// Reports what is left after the job has ended. Returns whether it has ever written a line.
+    pub(super) fn report_rest(mut self, license: &Guard) -> bool {
         let mut bytes = vec![0; PIPE_BYTES_MAX];
         // The runtime may not have noticed the last bytes yet. An empty pipe gives an error.
         let count = rustix::io::read(&self.pipe, &mut bytes[..]).unwrap_or(0);
         self.report(&bytes[..count], license);
-        self.report(b"\n", license);
+        if !self.line.is_empty() {
+            self.report(b"\n", license);
+        }
+        self.line_number > 0
     }
 
     fn report(&mut self, bytes: &[u8], license: &Guard) {

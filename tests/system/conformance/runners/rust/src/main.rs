@@ -56,6 +56,7 @@ impl Observer for ValidityChanges {
 }
 
 fn main() {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let mut engine = RunnerEngine::default();
     for line in std::io::stdin().lines().map(Result::unwrap) {
