@@ -23,9 +23,10 @@ INSTALLED_PROGRAMS := $(if $(PROGRAMS),,build test-programs)
 alerts: test-tools ## Each alert fires from the metrics of real nodes, and none in an ordinary week
 	$(STAGE) "alerts" scripts/tools/test-tools $(SLOW_TESTS) --test real alerts::
 
+# Its network is cut off, so it leaves out the tests that fetch and build a release.
 silent: test-tools browser-packages programs ## The scenes of history, alerts, burst, commands and dashboard, with machines that fall silent; as root
 	$(STAGE) "silent machines" scripts/tools/test-tools $(SILENTLY) $(SLOW_TESTS) --test real \
-		--filterset 'test(/^(alerts|backups|burst|doctor|golden_status|operator_output|operators|prometheus|witness)::/) - test(doctor::between_nodes)'
+		--filterset 'test(/^(alerts|backups|burst|doctor|golden_status|operator_output|operators|prometheus|witness)::/) - test(doctor::between_nodes) - test(/of_(the_newest_)?release_/)'
 	$(STAGE) "their dashboards" env LEASEHOLD_TEST_SILENT_KILLS=1 tests/system/dashboard/run --all -k 'incidents or matrix or one_address'
 
 pages: test-tools ## With Prometheus and Alertmanager: each harm to callers pages, and ordinary work does not; as root
