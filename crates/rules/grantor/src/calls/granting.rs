@@ -326,6 +326,9 @@ impl Grantor {
                 && let Some(waiter) = self.queue.remove(position.id)
             {
                 self.serve_waiter(now, waiter, granted);
+                if right == GrantingRight::Leased {
+                    self.pass_on_units_kept_for(now.steady, &key);
+                }
             } else {
                 if right == GrantingRight::Leased {
                     self.reserve_for_waiter(now.steady, position, &key, &mut reserved);

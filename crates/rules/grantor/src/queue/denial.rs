@@ -29,7 +29,7 @@ impl Grantor {
         for (pool, _) in self.permit_needs(denial.tenant, &waiter.lines) {
             self.review_cap(now.steady, pool);
         }
-        self.pass_on_units_kept_for(now.steady, &waiter);
+        self.pass_on_units_kept_for(now.steady, &waiter.queue_key());
         match waiter.kind {
             WaiterKind::NewCheckout(origin) => {
                 for ticket in waiter.tickets {

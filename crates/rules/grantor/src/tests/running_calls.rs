@@ -273,6 +273,22 @@ fn a_younger_request_does_not_inherit_a_recalled_unit_from_a_denied_one() {
     fixture.expect_denial(younger);
 }
 
+#[test]
+fn a_younger_request_does_not_inherit_a_recalled_unit_from_a_granted_one() {
+    let mut fixture = GrantorFixture::with_lease(vec![production_set("all", &[("cpa", 2)])]);
+    let receipt = fixture.expect_granted(1, &[("cpa", 2)]);
+    let oldest = fixture.submit(with_wait(5_000, checkout_item(2, &[("cpa", 1)])));
+    fixture.advance(2_000);
+    fixture.is_connected = false;
+    let recall = Recall { pool: FIRST_POOL, units: 1, waited_ms: 1_000 };
+    assert_eq!(fixture.grantor.handle_recall(fixture.now(), &[recall]), []);
+    let younger = fixture.submit(with_wait(5_000, checkout_item(3, &[("cpa", 1)])));
+    fixture.checkin(&receipt);
+    fixture.advance(10);
+    assert!(matches!(fixture.answer(oldest), Some(GrantorResponse::Granted { .. })));
+    assert_eq!(fixture.answer(younger), None);
+}
+
 /// Until the old receipt of a call on substitute units has expired, its engine may still use the
 /// call's own units. Regression: a call got substitute units while its own units were on their way
 /// here. When these arrived, the grantor returned them at once. But the engine still used them

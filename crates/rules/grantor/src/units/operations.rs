@@ -30,7 +30,7 @@ use leasehold_types::limits::{ACTIONS_PER_OPERATION_MAX, RESERVATIONS_MAX, WAIT_
 use crate::Grantor;
 use crate::calls::hand_over::to_allocation_lines;
 use crate::calls::states::CheckoutState;
-use crate::queue::wait_queue::{GroupDemand, Waiter, WaiterId};
+use crate::queue::wait_queue::{GroupDemand, QueueKey, WaiterId};
 use crate::tenants::reserved_parts::PoolScope;
 
 /// The maximum number of the grantor's own actions in one operation. The rest of the limit is left
@@ -86,14 +86,15 @@ impl Grantor {
         balance.free().saturating_sub(reserved)
     }
 
-    /// A request that leaves unserved may have kept free units from a recall. They go to the node
-    /// that asked, not to the younger requests behind it.
-    pub(crate) fn pass_on_units_kept_for(&mut self, now: Moment, waiter: &Waiter) {
-        for line in &waiter.lines {
-            for pool in self.pools_for(&line.feature, waiter.scope) {
+    /// A request that leaves the queue may have kept free units from a recall. Those that it has not
+    /// taken go to the node that asked, not to the younger requests behind it.
+    pub(crate) fn pass_on_units_kept_for(&mut self, now: Moment, request: &QueueKey) {
+        for line in &request.lines {
+            for pool in self.pools_for(&line.feature, request.scope) {
                 if self.has_remote_waiter_priority(now, pool) {
-                    let units = self.balances.free(pool).min(line.units);
-                    self.headroom.yield_to_remote_waiters(pool, units);
+                    let left =
+                        self.balances.free(pool).saturating_sub(self.headroom.recalled(pool));
+                    self.headroom.yield_to_remote_waiters(pool, left.min(line.units));
                 }
             }
         }
