@@ -254,7 +254,9 @@ impl SimWorld {
                 }
                 for (source, units) in by_source {
                     self.record_reclaimed_call(real_id, source);
-                    let is_first = self.reclaimed.insert((real_id, source));
+                    // A reclaim that names a live allocation takes nothing, so a later one is the first.
+                    let is_first = self.ended_allocations.contains(&source)
+                        && self.reclaimed.insert((real_id, source));
                     let units = if is_first { units } else { 0 };
                     *reclaimable.entry(source).or_default() += units;
                 }
