@@ -35,7 +35,7 @@ use leasehold_ledger::usage::BurstSecond;
 use leasehold_ledger::{Ledger, ServiceOutage};
 use leasehold_messages::GrantorReport;
 use leasehold_messages::activity::{
-    ActivityPage, ActivityRequest, CallFailure, CallKey, CallQueue, CallRecord,
+    ActivityPage, ActivityRequest, CallFailure, CallKey, CallQueue, CallRecord, RETRY_WINDOW_MS,
 };
 
 use crate::recorder::callers::CallerTracker;
@@ -96,14 +96,18 @@ impl HistoryRecorder {
     pub fn resume(mut minute: MinuteRecord, now: Now) -> Self {
         let now_ms = time_of_day_ms(now);
         let mut state = minute.state.take().unwrap_or_default();
-        if state.since_s == 0 || state.health.as_of_s > (now_ms + MAX_CLOCK_STEP_MS) / 1_000 {
+        let is_first = state.since_s == 0;
+        if is_first || state.health.as_of_s > (now_ms + MAX_CLOCK_STEP_MS) / 1_000 {
             state.restart_at(now_ms / 1_000);
         }
         state.health.on_new_leader();
         let undecided = std::mem::take(&mut state.undecided);
+        // Nodes serve a moment before the first recorder starts, and no other has counted those callers.
+        let head_start_ms = if is_first { RETRY_WINDOW_MS } else { 0 };
+        let uncounted_from_ms = (state.health.as_of_s * 1_000).saturating_sub(head_start_ms);
         Self {
             minute,
-            callers: CallerTracker::resume(undecided, state.health.as_of_s * 1_000),
+            callers: CallerTracker::resume(undecided, uncounted_from_ms),
             state,
             feeds: BTreeMap::new(),
             sums: UseSums::new(),
@@ -396,6 +400,15 @@ mod tests {
         assert!(is_exact_after(6_002_500, &[1, 2]));
         assert!(is_exact_after(6_004_500, &[1, 2]));
         assert!(!is_exact_after(6_006_500, &[1, 3]));
+    }
+
+    #[test]
+    fn a_caller_from_just_before_the_first_recorder_is_counted() {
+        let mut callers = HistoryRecorder::resume(MinuteRecord::default(), now(6_003_000)).callers;
+        let evidence = leasehold_messages::activity::Evidence::Final;
+        callers.on_failed(6_000_000, shortage::tests::denied(1), evidence, true);
+        let verdicts = callers.take_verdicts(6_004_000, &ClusterRoster::default());
+        assert!(matches!(&verdicts[..], [verdict] if verdict.is_counted), "{verdicts:?}");
     }
 
     #[test]

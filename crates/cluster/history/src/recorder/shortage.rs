@@ -141,7 +141,7 @@ fn unused_units_if_too_few(call: &CallRecord, units: u64, supply: FeatureSupply)
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use leasehold_ledger::id::{NodeId, ShortText};
     use leasehold_messages::FeatureUnits;
@@ -223,7 +223,7 @@ mod tests {
         (total.needed_units, truth)
     }
 
-    fn denied(units: u64) -> CallRecord {
+    pub(in crate::recorder) fn denied(units: u64) -> CallRecord {
         CallRecord {
             failure: CallFailure::Denied,
             key: CallKey(1),
