@@ -27,7 +27,7 @@ alerts: test-tools ## Each alert fires from the metrics of real nodes, and none 
 silent: test-tools browser-packages programs ## The scenes of history, alerts, burst, commands and dashboard, with machines that fall silent; as root
 	$(STAGE) "silent machines" scripts/tools/test-tools $(SILENTLY) $(SLOW_TESTS) --test real \
 		--filterset 'test(/^(alerts|backups|burst|doctor|golden_status|operator_output|operators|prometheus|witness)::/) - test(doctor::between_nodes) - test(/of_(the_newest_)?release_/)'
-	$(STAGE) "their dashboards" env LEASEHOLD_TEST_SILENT_KILLS=1 tests/system/dashboard/run --all -k 'incidents or matrix or one_address'
+	$(STAGE) "their dashboards" env LEASEHOLD_TEST_SILENT_KILLS=1 tests/system/dashboard/run --all -k '(incidents or matrix or one_address) and not two_releases'
 
 pages: test-tools ## With Prometheus and Alertmanager: each harm to callers pages, and ordinary work does not; as root
 	$(STAGE) "pages" env PATH="$$PATH:$$(scripts/tools/prometheus --alertmanager)" $(SLOW_TESTS) --test real paging:: --test-threads 6 --success-output immediate

@@ -6,6 +6,7 @@ import os
 import pathlib
 import random
 import signal
+import socket
 import subprocess
 import threading
 import time
@@ -123,12 +124,14 @@ class Node:
         self.stop(signal.SIGKILL)
 
     def power_off(self) -> None:
-        """Drops all packets to and from the node's address, until it is started again."""
-        own, machine = (pathlib.Path(f"/proc/{pid}/ns/net").readlink() for pid in ("self", 1))
-        assert own != machine, "this needs a network of its own: use --all"
+        """Drops all packets to and from the node's ports, until it is started again."""
+        interfaces = [name for _, name in socket.if_nameindex()]
+        assert interfaces == ["lo"], "this needs a network of its own: use --all"
         self.filter = f"inet off{self.process.pid}"
+        ports = f"{min(PORTS.values())}-{max(PORTS.values())}"
         rules = f"""table {self.filter} {{ chain off {{ type filter hook input priority 0;
-            ip daddr {self.host} drop; ip saddr {self.host} drop; }}; }}"""
+            ip daddr {self.host} tcp dport {ports} drop;
+            ip saddr {self.host} tcp sport {ports} drop; }}; }}"""
         subprocess.run(["nft", rules], check=True)
 
     def power_on(self) -> None:

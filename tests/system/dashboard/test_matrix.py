@@ -24,7 +24,7 @@ def test_a_dead_node_is_one_column_and_one_cause(three_sites, sign_in):
     person.follow("List all 2 paths")
     expect(page.locator("#affected-paths tbody tr")).to_have_count(2)
     person.follow("Steps and repair")
-    person.sees("the port is closed", within="#steps")
+    person.sees("packets are dropped" if dead.filter else "the port is closed", within="#steps")
     for scheme in ["light", "dark"]:
         page.emulate_media(color_scheme=scheme)
         assert Axe().run(page).response["violations"] == []
