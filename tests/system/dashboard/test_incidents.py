@@ -206,7 +206,7 @@ def test_a_contract_ends_soon_and_its_renewal_is_installed(form_cluster, sign_in
     person.sees("productionunits of tts.emma4030")
     person.screenshot("incident-08-renewal")
     person.confirm("Install the entitlement", "the renewal")
-    person.sees("First contract ends2099-12-31")
+    person.sees("Next contract ends2099-12-31")
     person.sees_all_well()
 
 

@@ -105,7 +105,8 @@ class LicenseNode(contextlib.ExitStack):
 
     def serve(self, *arguments, **options):
         listeners = ["--listen", f"{self.host}:27500", "--office", f"{self.host}:27502"]
-        self.start(27502, "license-node", *self.options, "serve", *listeners, *arguments, **options)
+        arguments = [*self.options, "serve", *listeners, *arguments]
+        return self.start(27502, "license-node", *arguments, **options)
 
     def start(self, port, program, *arguments, **options):
         process = self.enter_context(subprocess.Popen([PROGRAMS / program, *arguments], **options))
@@ -117,6 +118,7 @@ class LicenseNode(contextlib.ExitStack):
                 return probe.connect_ex((self.host, port)) == 0
 
         until(f"{program} listens", is_listening)
+        return process
 
     def sql(self, statements):
         if self.postgres:

@@ -79,6 +79,7 @@ def test_numbers_jump_after_a_restore_or_the_promotion_of_a_standby(node):
         return requests.get(f"http://{node.host}:27501/readyz").status_code
 
     before = numbers()
+    node.post(f"/installations/{before[0]}/codes", {})
     if node.postgres:
         pg_ctl = Path(os.environ["LICENSE_NODE_TEST_PG_CTL"])
         signal = pg_ctl.parent / "server/data/standby.signal"
@@ -89,6 +90,9 @@ def test_numbers_jump_after_a_restore_or_the_promotion_of_a_standby(node):
         subprocess.run([pg_ctl, "promote"], check=True)
         until("the server is ready", lambda: readiness() == 200)
         assert "new timeline" in str(node.get("/installations/1")["problems"])
+        assert "activation code void" in str(node.get(f"/installations/{before[0]}")["problems"])
+        start_page = sign_in(node, "support").get(f"http://{node.host}:27502/").text
+        assert "Customers who need a new activation code" in start_page
     else:
         node.command("restored")
     first, second = numbers(), numbers()

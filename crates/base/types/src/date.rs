@@ -59,6 +59,19 @@ impl Date {
         Self::new(year, month, u8::try_from(days + 1).ok()?)
     }
 
+    /// The day that is `days` later, if it is within the years 1970 to 9999.
+    #[must_use]
+    pub fn add_days(self, days: i64) -> Option<Self> {
+        let offset_ms = days.checked_mul(DAY_MS.cast_signed())?;
+        Self::from_unix_ms(self.start_ms().cast_signed().checked_add(offset_ms)?)
+    }
+
+    /// By how many days `later` is later. Negative if it is earlier.
+    #[must_use]
+    pub fn days_until(self, later: Self) -> i64 {
+        later.days_since_epoch().cast_signed() - self.days_since_epoch().cast_signed()
+    }
+
     /// The first day of this day's month.
     #[must_use]
     pub fn first_of_month(self) -> Self {

@@ -5,6 +5,8 @@
 //! expanded.
 
 use std::fmt::Write as _;
+use std::fs::File;
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 /// A file that is not text in UTF-8 or UTF-16.
@@ -13,6 +15,35 @@ use std::path::{Path, PathBuf};
 pub struct TextEncodingError {
     pub line: usize,
     pub byte: u8,
+}
+
+/// Reads a file that may also be a pipe or a device.
+///
+/// # Errors
+/// If it can't be read, or has more than `max_bytes`.
+pub fn read_at_most(path: &Path, max_bytes: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(max_bytes as u64 + 1).read_to_end(&mut bytes)?;
+    if bytes.len() > max_bytes {
+        let message = format!("it is too large: expected at most {max_bytes} bytes");
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
+    }
+    Ok(bytes)
+}
+
+/// Cuts the middle out of long lines, because a parser's message quotes a line or a value of any length.
+#[must_use]
+pub fn shorten_lines(message: &str) -> String {
+    /// Enough to list all the keys that a section expects.
+    const KEPT_AT_EACH_END: usize = 300;
+    let shorten = |line: &str| {
+        let mut boundaries = line.char_indices().map(|(index, _)| index);
+        match (boundaries.nth(KEPT_AT_EACH_END), boundaries.nth_back(KEPT_AT_EACH_END)) {
+            (Some(start), Some(end)) => format!("{}…{}", &line[..start], &line[end..]),
+            _ => line.to_owned(),
+        }
+    };
+    message.split('\n').map(shorten).collect::<Vec<_>>().join("\n")
 }
 
 /// Decodes a text file with any line ends, and removes a byte order mark. Editors on Windows write
@@ -149,6 +180,15 @@ fn intended_character(character: char) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_endless_file_is_refused_and_a_long_line_is_shortened() {
+        let error = read_at_most(Path::new("/dev/zero"), 10).unwrap_err();
+        assert_eq!(error.to_string(), "it is too large: expected at most 10 bytes");
+        let message = shorten_lines(&format!("line 1\n{}, expected a number", "ä".repeat(9_000)));
+        assert!(message.starts_with("line 1\nää") && message.ends_with("ää, expected a number"));
+        assert!(message.len() < 1_300, "{message}");
+    }
 
     #[test]
     fn text_is_read_in_each_encoding_that_editors_write() {

@@ -54,6 +54,10 @@ pub const RECEIPT_KEYS_MAX: usize = 16;
 pub const SETS_MAX: usize = 256;
 /// Features in one license set.
 pub const FEATURES_PER_SET_MAX: usize = 256;
+/// A configuration, the profiles of the command line, or a key.
+pub const SETTINGS_FILE_BYTES_MAX: usize = 1 << 20;
+/// Certificates or revocation lists. Those of public authorities have tens of megabytes.
+pub const TLS_FILE_BYTES_MAX: usize = 64 << 20;
 /// An entitlement's envelope.
 pub const ENTITLEMENT_BYTES_MAX: usize = 1 << 20;
 /// How far an entitlement's serial may be above the former one. Without this limit, a thief of a

@@ -40,7 +40,7 @@ pub use format::{
 pub use isolation::{UNLIMITED_AUTONOMY_MS, describe_isolated_service, describe_isolation_limits};
 pub use states::{
     SiteState, contact_state_label, contact_state_name, describe_burst_limit, lease_state_label,
-    lease_state_name, node_role_label, node_role_name, recovery_advice, set_kind_label,
-    set_kind_name, set_state_label, set_state_name,
+    lease_state_name, node_role_label, node_role_name, outside_term_name, recovery_advice,
+    set_kind_label, set_kind_name, set_state_label, set_state_name,
 };
 pub use table::{new_table, new_tenant_table, render_table};

@@ -131,6 +131,16 @@ pub fn set_state_name(state: SetState) -> &'static str {
     }
 }
 
+/// What to show instead of a set's state, if today is outside its term.
+#[must_use]
+pub fn outside_term_name(set: &v1::LicenseSet) -> Option<&'static str> {
+    match set.contract_phase() {
+        v1::ContractPhase::NotStarted => Some("future"),
+        v1::ContractPhase::Ended => Some("ended"),
+        v1::ContractPhase::Running | v1::ContractPhase::Unspecified => None,
+    }
+}
+
 /// The state of a license set on the dashboard. It says `on standby`, as the documentation does.
 #[must_use]
 pub fn set_state_label(state: SetState) -> &'static str {

@@ -35,7 +35,7 @@ pub type KindAndFeature = (SetKind, FeatureId);
 pub fn units_on(sets: &[LicenseSet], day: Date, term: ExpiryKind) -> BTreeMap<KindAndFeature, u64> {
     let running = sets.iter().filter(|set| {
         let is_maintained = term == ExpiryKind::Contract || day <= set.maintenance_until;
-        (set.starts..=set.contract_end).contains(&day) && is_maintained
+        set.is_in_force(day) && is_maintained
     });
     let mut units: BTreeMap<KindAndFeature, u64> = BTreeMap::new();
     for set in running {
@@ -74,11 +74,10 @@ pub fn shortfalls(sets: &[LicenseSet], today: Date, days: u64) -> Vec<Shortfall>
         |end: Date| today.days_since_epoch().abs_diff(end.days_since_epoch()) <= days;
     let near_future = future.into_iter().filter(|(end, _)| is_near_today(*end));
     let future_comparisons =
-        near_future.filter_map(|(end, term)| Some((end, term, next_day(end)?)));
+        near_future.filter_map(|(end, term)| Some((end, term, end.add_days(1)?)));
 
-    let has_contract = sets.iter().any(|set| {
-        set.kind == SetKind::Production && (set.starts..=set.contract_end).contains(&today)
-    });
+    let has_contract =
+        sets.iter().any(|set| set.kind == SetKind::Production && set.is_in_force(today));
     // The units that earlier shortfalls already report as missing on `reported_day`. Comparisons
     // with the same `later_day` are adjacent, and could find the same missing units. So the sum
     // is kept until `later_day` changes.
@@ -112,12 +111,6 @@ pub fn shortfalls(sets: &[LicenseSet], today: Date, days: u64) -> Vec<Shortfall>
         }
     }
     shortfalls
-}
-
-/// The day after `day`, unless the calendar ends.
-#[must_use]
-pub fn next_day(day: Date) -> Option<Date> {
-    Date::from_unix_ms(i64::try_from(day.end_ms()).ok()?)
 }
 
 #[cfg(test)]

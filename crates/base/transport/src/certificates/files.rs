@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
 
+use leasehold_types::file_text::read_at_most;
+use leasehold_types::limits::TLS_FILE_BYTES_MAX;
 use leasehold_types::names::NodeId;
 use rustls::client::verify_server_name;
 use rustls::pki_types::ServerName;
@@ -313,7 +315,7 @@ impl fmt::Debug for CredentialPaths {
 }
 
 fn read_file(file: &Path) -> Result<Vec<u8>, TlsError> {
-    std::fs::read(file).map_err(|source| {
+    read_at_most(file, TLS_FILE_BYTES_MAX).map_err(|source| {
         if may_be_secret(file) {
             TlsError::ContentsAsPath
         } else {

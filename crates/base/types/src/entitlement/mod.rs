@@ -13,6 +13,7 @@
 //!                ─ here: format, fields, cluster, serial ─▶ check.rs: relations ─▶ Entitlement
 //! ```
 
+pub mod calendar;
 mod check;
 mod error;
 mod field;

@@ -27,9 +27,9 @@ pub(crate) struct BurstMeter {
     open: VecDeque<BurstSample>,
     /// Final, but perhaps not in the ledger yet.
     pub(crate) unstored: Vec<BurstSecond>,
-    /// When each call was added. Two nodes take the same call over if the answer of the first one is lost.
+    /// From which node each call last moved, and when.
     #[serde(skip)]
-    added_s: BTreeMap<(CallKey, NodeId), u64>,
+    last_moves: BTreeMap<CallKey, (NodeId, u64)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,17 +75,19 @@ impl BurstMeter {
                 self.unstored.push(second);
             }
         }
-        self.added_s.retain(|_, added_s| !is_over(*added_s));
+        self.last_moves.retain(|_, (_, moved_ms)| !is_over(*moved_ms / 1_000));
     }
 
     pub(crate) fn add_moved_call(&mut self, at_ms: u64, call: &MovedCall) {
-        if self.open.is_empty()
-            || self.added_s.insert((call.key, call.from), at_ms / 1_000).is_some()
-        {
-            return;
-        }
-        let ran_ms =
-            at_ms.saturating_sub(call.began_ago_ms)..at_ms.saturating_sub(call.ended_ago_ms);
+        let arrived_ms = match self.last_moves.insert(call.key, (call.from, at_ms)) {
+            // Two nodes take the same call over if the answer of the first one is lost.
+            Some((from, _)) if from == call.from => return,
+            // Before its last move, the call was counted for another node.
+            Some((_, moved_ms)) => moved_ms,
+            None => 0,
+        };
+        let began_ms = at_ms.saturating_sub(call.began_ago_ms).max(arrived_ms);
+        let ran_ms = began_ms..at_ms.saturating_sub(call.ended_ago_ms);
         let lacks_call = |sample: &&mut BurstSample| {
             sample.missing_nodes.contains(&call.from)
                 && ran_ms.contains(&((sample.unix_s + 1) * 1_000))
@@ -118,5 +120,34 @@ impl BurstSample {
             (pool, in_use - covered)
         });
         BurstSecond { unix_s: self.unix_s, units: billed.filter(|(_, units)| *units > 0).collect() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_call_that_moves_twice_counts_once() {
+        let pool = PoolId(0);
+        let roster = ClusterRoster {
+            burst_pools: vec![pool],
+            checkout_hold_ms: 9_000,
+            ..Default::default()
+        };
+        let mut meter = BurstMeter::default();
+        meter.record_second(10, |_| 0, [1, 2].map(NodeId).into_iter(), &roster);
+        for (at_ms, from) in [(12_000, 1), (13_000, 1), (15_000, 2)] {
+            let call = MovedCall {
+                key: CallKey(1),
+                from: NodeId(from),
+                units: vec![(pool, 1)],
+                began_ago_ms: at_ms - 5_000,
+                ended_ago_ms: 0,
+            };
+            meter.add_moved_call(at_ms, &call);
+        }
+        meter.record_second(19, |_| 0, std::iter::empty(), &roster);
+        assert_eq!(meter.unstored, [BurstSecond { unix_s: 10, units: vec![(pool, 1)] }]);
     }
 }

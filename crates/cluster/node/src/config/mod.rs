@@ -22,6 +22,7 @@ use leasehold_ledger::time::Timings;
 use leasehold_storage::DataDirectory;
 use leasehold_transport::ListenerKind;
 use leasehold_types::file_text::{self, has_unexpanded_tilde};
+use leasehold_types::limits::SETTINGS_FILE_BYTES_MAX;
 use leasehold_vendor_client::CloudSettings;
 use serde::Deserialize;
 
@@ -169,7 +170,7 @@ impl NodeConfig {
     /// The file can't be read, or is invalid. The error names the file, the place in it, what is
     /// wrong, and what to do.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let bytes = std::fs::read(path)
+        let bytes = file_text::read_at_most(path, SETTINGS_FILE_BYTES_MAX)
             .map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
         let directory = path.parent().unwrap_or(Path::new(""));
         file_text::decode(&bytes)
@@ -200,7 +201,7 @@ impl NodeConfig {
             let error = describe_syntax_error(text, offset, &error);
             let hint = file_text::explain_parse_error(text, offset, &error);
             let section = settings::misplaced_key_hint(&error).unwrap_or_default();
-            InvalidConfig::Syntax(error + &hint + &section)
+            InvalidConfig::Syntax(file_text::shorten_lines(&(error + &hint + &section)))
         })?;
         let mut config = file.complete(machine)?;
         config.validate()?;

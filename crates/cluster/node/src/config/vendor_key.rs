@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use ed25519_dalek::VerifyingKey;
 use ed25519_dalek::pkcs8::DecodePublicKey;
 use leasehold_types::file_text;
+use leasehold_types::limits::SETTINGS_FILE_BYTES_MAX;
 
 /// The message begins with the file, so that callers can put the option or key in front of it.
 #[derive(Debug, thiserror::Error)]
@@ -24,7 +25,8 @@ pub enum VendorKeyError {
 /// The file can't be read, or has no such key.
 pub fn read_vendor_key(file: &Path) -> Result<[u8; 32], VendorKeyError> {
     let unreadable = |reason| VendorKeyError::Unreadable { file: file.to_owned(), reason };
-    let bytes = std::fs::read(file).map_err(|error| unreadable(error.to_string()))?;
+    let bytes = file_text::read_at_most(file, SETTINGS_FILE_BYTES_MAX)
+        .map_err(|error| unreadable(error.to_string()))?;
     let text = file_text::decode(&bytes).map_err(|error| unreadable(error.to_string()))?;
     let key =
         VerifyingKey::from_public_key_pem(&file_text::normalize_pem(&text)).map_err(|error| {

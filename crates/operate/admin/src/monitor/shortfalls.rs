@@ -6,7 +6,7 @@
 //! for programs that were built after that date.
 
 use leasehold_ledger::Ledger;
-use leasehold_ledger::shortfall::{Shortfall, next_day, shortfalls};
+use leasehold_ledger::shortfall::{Shortfall, shortfalls};
 use leasehold_types::entitlement::Date;
 use metrics::gauge;
 
@@ -42,7 +42,7 @@ impl ShortfallCache {
 
 fn publish_shortfall(shortfall: &Shortfall) {
     let Shortfall { term, last_day, missing, .. } = shortfall;
-    let Some(from) = next_day(*last_day) else { return };
+    let Some(from) = last_day.add_days(1) else { return };
     // `kind` is production or backup, `before` is the number of units on `last_day`, and `term`
     // says whether the contract or the maintenance ends.
     for ((kind, feature), (missing, before)) in missing {

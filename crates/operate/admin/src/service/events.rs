@@ -283,7 +283,7 @@ fn verdict_text(verdict: ReportVerdict) -> KindAndText {
         ),
         ReportVerdict::ActivationRefused => (
             "cloud.code-refused",
-            "the vendor refuses the activation code: it is used, too old, or of another installation".to_owned(),
+            "the vendor refuses the activation code: it is used, too old, void, or of another installation".to_owned(),
         ),
     }
 }

@@ -160,14 +160,14 @@ impl Admin for AdminService {
         &self,
         _request: Request<v1::ListSetsRequest>,
     ) -> Result<Response<v1::ListSetsResponse>, Status> {
-        let mut sets = self.context.consensus.read(|replica| sets::wire_sets(&replica.ledger));
-        if let Some(today) = self.context.calendar.today() {
-            self.context
-                .consensus
-                .read(|replica| sets::add_burst_use(&mut sets, &replica.ledger, today));
-        }
-        isolation::mark_activated(&mut sets, &self.context.grantor.subscribe_status().borrow());
-        Ok(Response::new(v1::ListSetsResponse { sets }))
+        let today = self.context.calendar.today();
+        let mut list =
+            self.context.consensus.read(|replica| sets::list_sets(&replica.ledger, today));
+        isolation::mark_activated(
+            &mut list.sets,
+            &self.context.grantor.subscribe_status().borrow(),
+        );
+        Ok(Response::new(list))
     }
 
     async fn install_entitlement(

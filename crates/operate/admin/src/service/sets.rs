@@ -1,10 +1,9 @@
 //! The license sets, as the operators' API shows them.
 
-use std::collections::BTreeMap;
-
-use leasehold_ledger::{Ledger, SetRecord, SetState};
+use leasehold_ledger::{ContractPhase, Ledger, SetRecord, SetState};
+use leasehold_types::entitlement::calendar::UnitCalendar;
 use leasehold_types::entitlement::{Date, LicenseSet, SetKind};
-use leasehold_types::exchange::SetCounts;
+use leasehold_types::exchange::{NamedPool, SetCounts};
 use leasehold_wire::v1;
 
 use super::placement;
@@ -57,6 +56,13 @@ fn wire_set(ledger: &Ledger, set: &LicenseSet) -> v1::LicenseSet {
         features: features.collect(),
         limit: ledger.burst_limit(set),
         burst_use: Vec::new(),
+        contract_phase: match record.map(|record| record.contract) {
+            None => v1::ContractPhase::Unspecified,
+            Some(ContractPhase::NotStarted) => v1::ContractPhase::NotStarted,
+            Some(ContractPhase::Running) => v1::ContractPhase::Running,
+            Some(ContractPhase::Ended) => v1::ContractPhase::Ended,
+        }
+        .into(),
     }
 }
 
@@ -68,37 +74,58 @@ pub(crate) fn wire_set_kind(kind: SetKind) -> v1::SetKind {
     }
 }
 
-/// Gives each burst set one row for each feature, with its use in the month of `today`.
-pub(crate) fn add_burst_use(sets: &mut [v1::LicenseSet], ledger: &Ledger, today: Date) {
-    let mut sums: BTreeMap<(&str, &str), SetCounts> = BTreeMap::new();
-    for ((day, pool), counts) in ledger.burst_days() {
-        if day.first_of_month() == today.first_of_month() {
-            sums.entry((pool.set.as_str(), pool.feature.as_str())).or_default().add(&counts);
-        }
-    }
-    let month = &today.to_string()[.."2026-12".len()];
+/// The answer to `ListSets`. Each burst set gets one row for each feature, with its use in the month of `local_day`.
+pub(crate) fn list_sets(ledger: &Ledger, local_day: Option<Date>) -> v1::ListSetsResponse {
+    let mut sets = wire_sets(ledger);
+    let month = local_day.map(month_name).unwrap_or_default();
+    let mut this_month = burst_months(ledger);
+    this_month.retain(|row| row.period == month);
     for set in sets.iter_mut().filter(|set| set.kind() == v1::SetKind::Burst) {
         let rows = set.features.iter().map(|line| {
-            let counts = sums.get(&(&set.name, &line.feature)).copied().unwrap_or_default();
-            wire_burst_use(month, &set.name, &line.feature, counts)
+            let used =
+                this_month.iter().find(|row| row.set == set.name && row.feature == line.feature);
+            used.cloned().unwrap_or_else(|| v1::BurstUse {
+                period: month.clone(),
+                set: set.name.clone(),
+                feature: line.feature.clone(),
+                ..v1::BurstUse::default()
+            })
         });
         set.burst_use = rows.collect();
     }
+    let calendar = UnitCalendar::new(ledger.entitled_sets());
+    let text = |day: Option<Date>| day.map(|day| day.to_string()).unwrap_or_default();
+    let today = ledger.today().or(local_day);
+    v1::ListSetsResponse {
+        sets,
+        next_contract_end: text(today.and_then(|today| calendar.next_contract_end(today))),
+        next_maintenance_end: text(today.and_then(|today| calendar.next_maintenance_end(today))),
+    }
 }
 
-pub(crate) fn wire_burst_use(
-    period: &str,
-    set: &str,
-    feature: &str,
-    counts: SetCounts,
-) -> v1::BurstUse {
+pub(crate) fn burst_months(ledger: &Ledger) -> Vec<v1::BurstUse> {
+    let months =
+        ledger.set_months().into_iter().filter(|(_, (counts, _))| counts.burst_seconds > 0);
+    let rows = months.map(|((month, pool), (counts, peak_sum))| v1::BurstUse {
+        peak_sum,
+        ..wire_burst_use(month.map(month_name).unwrap_or_default(), pool, counts)
+    });
+    rows.collect()
+}
+
+pub(crate) fn wire_burst_use(period: String, pool: &NamedPool, counts: SetCounts) -> v1::BurstUse {
     v1::BurstUse {
-        period: period.to_owned(),
-        set: set.to_owned(),
-        feature: feature.to_owned(),
+        period,
+        set: pool.set.to_string(),
+        feature: pool.feature.to_string(),
         unit_seconds: counts.burst_seconds,
         peak: counts.burst_peak,
+        peak_sum: counts.burst_peak,
     }
+}
+
+pub(crate) fn month_name(day: Date) -> String {
+    day.to_string()[.."2026-12".len()].to_owned()
 }
 
 /// What to say after a feature, if its units are not those of production sets.

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use leasehold_ledger::Ledger;
 use leasehold_ledger::id::{TenantId, TenantName};
 use leasehold_ledger::usage::{TenantUsage, UsageCounts};
 use leasehold_node::actors::history::tenants::tenant_history;
@@ -14,7 +15,7 @@ use leasehold_wire::v1;
 use tonic::{Request, Response, Status};
 
 use super::engines::require_known_names;
-use super::sets::wire_set_kind;
+use super::sets::{month_name, wire_set_kind};
 use super::usage::{DayRange, by_counter_name};
 
 #[derive(Clone)]
@@ -76,8 +77,7 @@ impl TenantUsageService {
                     && only_tenant.is_none_or(|tenant| !usage.of(tenant).is_empty());
                 continue;
             }
-            let mut month_name = month.map(|first_day| first_day.to_string()).unwrap_or_default();
-            month_name.truncate("2026-12".len());
+            let month_name = month.map(month_name).unwrap_or_default();
             let divide = |usage: &TenantUsage| match only_tenant {
                 Some(tenant) => [(request.tenant.clone(), usage.of(tenant))].into(),
                 None if request.by_tenant => self.by_tenant_name(usage),
@@ -104,6 +104,9 @@ impl TenantUsageService {
                 response.incomplete_months.push(month_name);
             }
         }
+        if only_tenant.is_none() && !request.by_tenant {
+            response.sets = self.context.consensus.read(|replica| by_set(&replica.ledger, &range));
+        }
         Ok(response)
     }
 
@@ -122,4 +125,21 @@ impl TenantUsageService {
         }
         shares
     }
+}
+
+fn by_set(ledger: &Ledger, range: &DayRange) -> Vec<v1::UsageOfSet> {
+    let months = ledger.set_months().into_iter().filter(|((month, _), _)| range.contains(*month));
+    let rows = months.map(|((month, pool), (counts, burst_peak_sum))| v1::UsageOfSet {
+        month: month.map(month_name).unwrap_or_default(),
+        set: pool.set.to_string(),
+        set_kind: wire_set_kind(pool.kind).into(),
+        feature: pool.feature.to_string(),
+        recognitions: counts.recognitions,
+        syntheses: counts.syntheses,
+        cpa_results: counts.cpa_results,
+        burst_seconds: counts.burst_seconds,
+        burst_peak: counts.burst_peak,
+        burst_peak_sum,
+    });
+    rows.collect()
 }

@@ -25,7 +25,7 @@ use leasehold_wire::{parse_field, v1};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::sets::wire_burst_use;
+use super::sets::{burst_months, wire_burst_use};
 use crate::service::sets::wire_set_kind;
 
 /// How long the totals wait for spooled reports. The command line waits 10 s for the answer.
@@ -68,7 +68,8 @@ impl Usage for UsageService {
             });
             (usage.totals.series.0, rows.collect())
         });
-        Ok(Response::new(v1::UsageTotalsResponse { series, rows, silent_nodes }))
+        let burst_use = self.context.consensus.read(|replica| burst_months(&replica.ledger));
+        Ok(Response::new(v1::UsageTotalsResponse { series, rows, silent_nodes, burst_use }))
     }
 
     async fn usage_by_day(
@@ -100,10 +101,8 @@ impl Usage for UsageService {
                 .burst_days()
                 .into_iter()
                 .filter(|((day, _), _)| range.contains(Some(*day)));
-            days.map(|((day, pool), counts)| {
-                wire_burst_use(&day.to_string(), pool.set.as_str(), pool.feature.as_str(), counts)
-            })
-            .collect()
+            days.map(|((day, pool), counts)| wire_burst_use(day.to_string(), pool, counts))
+                .collect()
         });
         Ok(Response::new(v1::UsageByDayResponse { days, burst_use }))
     }

@@ -7,8 +7,8 @@
 
 use leasehold_display::describe_burst_limit;
 use leasehold_display::{
-    UNLIMITED_AUTONOMY_MS, format_duration, format_list, format_rough_duration, set_kind_label,
-    set_state_label,
+    UNLIMITED_AUTONOMY_MS, format_duration, format_list, format_rough_duration, outside_term_name,
+    set_kind_label, set_state_label,
 };
 use leasehold_pages::{Block, Cell, FormField, Input, Page, Section, Table, Tone};
 use leasehold_wire::v1::{self, SetKind, SetState};
@@ -130,7 +130,10 @@ async fn all_sets_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
         [
             (&set.name).into(),
             set_kind_label(set.kind()).into(),
-            state_cell(set.kind(), set.state()),
+            match outside_term_name(set) {
+                Some(name) => Cell::pill(name, Tone::Plain),
+                None => state_cell(set.kind(), set.state()),
+            },
             or_dash(&set.home),
             Some(set.autonomy_ms)
                 .filter(|ms| *ms > 0)

@@ -265,9 +265,26 @@ async fn billed_usage_blocks(context: &PageContext) -> Result<Vec<Block>, Status
             "Counts are exact, and times are rounded. A unit-hour is one unit in use for one hour. The vendor gets only recognitions, syntheses, results of call progress analysis, and the use of burst sets.",
         ),
         Block::Table(table),
-        Block::command("usage totals"),
     ];
-    Ok(context.silent_nodes_notice(&response.silent_nodes).into_iter().chain(blocks).collect())
+    let blocks = context.silent_nodes_notice(&response.silent_nodes).into_iter().chain(blocks);
+    let burst = (!response.burst_use.is_empty()).then(|| burst_table(context, &response.burst_use));
+    Ok(blocks.chain(burst).chain([Block::command("usage totals")]).collect())
+}
+
+fn burst_table(context: &PageContext, months: &[v1::BurstUse]) -> Block {
+    let rows = months.iter().map(|used| {
+        [
+            (&used.period).into(),
+            (&used.set).into(),
+            feature_cell(&used.feature),
+            used.unit_seconds.into(),
+            used.peak.into(),
+            used.peak_sum.into(),
+        ]
+    });
+    let headers =
+        ["Month", "Burst set", "Feature", "#Unit-seconds", "#Peak", "#Sum of daily peaks"];
+    Block::Table(Table::new("burst", &headers, rows).apply_query(&context.query))
 }
 
 pub(super) fn counter_label(counter: &str) -> String {

@@ -38,15 +38,15 @@ pub(super) async fn page(context: &PageContext) -> Page {
 async fn entitlement_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
     let entitlement =
         context.api.admin().show_entitlement(v1::ShowEntitlementRequest {}).await?.into_inner();
-    let earliest =
-        |day: fn(&v1::LicenseSet) -> &String| Cell::from(entitlement.sets.iter().map(day).min());
+    let list = context.api.admin().list_sets(v1::ListSetsRequest {}).await?.into_inner();
+    let day = |day: &String| Cell::from(Some(day).filter(|day| !day.is_empty()));
     let facts = Block::Facts(vec![
         ("Customer", (&entitlement.customer).into()),
         ("Serial", entitlement.serial.into()),
         ("Issued", (&entitlement.issued).into()),
         ("License sets", Cell::from(entitlement.sets.len() as u64).with_link("/sets#all-sets")),
-        ("First contract ends", earliest(|set| &set.contract_end)),
-        ("First maintenance ends", earliest(|set| &set.maintenance_until)),
+        ("Next contract ends", day(&list.next_contract_end)),
+        ("Maintenance ends before a contract", day(&list.next_maintenance_end)),
     ]);
     // `Block::command` shows the `leasehold` command that prints the same data.
     Ok(vec![facts, Block::command("entitlement show")])

@@ -1,4 +1,6 @@
-//! The billed use of burst sets, as `leasehold set` and `leasehold usage days` print it.
+//! The billed use of burst sets, as `leasehold set` and `leasehold usage` print it.
+
+use std::collections::BTreeMap;
 
 use leasehold_display::{new_table, render_table};
 use leasehold_wire::v1;
@@ -7,28 +9,51 @@ use serde::Serialize;
 #[derive(Debug, Serialize)]
 pub(super) struct BurstUseRow {
     /// A day or a month.
-    period: String,
-    set: String,
-    feature: String,
-    unit_seconds: u64,
-    peak: u64,
+    pub(super) period: String,
+    pub(super) set: String,
+    pub(super) feature: String,
+    pub(super) unit_seconds: u64,
+    pub(super) peak: u64,
+    /// The sum of the daily peaks.
+    pub(super) peak_sum: u64,
 }
 
 impl From<v1::BurstUse> for BurstUseRow {
-    fn from(v1::BurstUse { period, set, feature, unit_seconds, peak }: v1::BurstUse) -> Self {
-        Self { period, set, feature, unit_seconds, peak }
+    fn from(used: v1::BurstUse) -> Self {
+        let v1::BurstUse { period, set, feature, unit_seconds, peak, peak_sum } = used;
+        // Nodes of 0.4.0 send no sum.
+        Self { period, set, feature, unit_seconds, peak, peak_sum: peak_sum.max(peak) }
     }
 }
 
 /// A section to append to other output. It is empty without rows.
 pub(super) fn section<'a>(rows: impl IntoIterator<Item = &'a BurstUseRow>) -> String {
-    let headers = ["PERIOD", "SET", "FEATURE", "UNIT-SECONDS", "PEAK"];
+    let headers = ["PERIOD", "SET", "FEATURE", "UNIT-SECONDS", "PEAK", "SUM OF DAILY PEAKS"];
     let mut table = new_table(&headers, &headers[3..]);
-    for BurstUseRow { period, set, feature, unit_seconds, peak } in rows {
-        table.add_row([period, set, feature, &unit_seconds.to_string(), &peak.to_string()]);
+    for BurstUseRow { period, set, feature, unit_seconds, peak, peak_sum } in rows {
+        let [unit_seconds, peak, peak_sum] = [unit_seconds, peak, peak_sum].map(u64::to_string);
+        table.add_row([period, set, feature, &unit_seconds, &peak, &peak_sum]);
     }
     if table.is_empty() {
         return String::new();
     }
     format!("\nbilled burst use, above the bought units:\n\n{}", render_table(&table))
+}
+
+/// Burst use as two further counters of a CSV file, named as in the vendor's statement. Returns the sum for each
+/// period, feature and counter.
+pub(super) fn counters<'a>(
+    rows: &'a [BurstUseRow],
+    period_of: fn(&'a BurstUseRow) -> &'a str,
+) -> BTreeMap<(&'a str, &'a str, &'static str), u64> {
+    let mut sums: BTreeMap<_, u64> = BTreeMap::new();
+    for row in rows {
+        for (counter, count) in
+            [("burst_seconds", row.unit_seconds), ("burst_peak_sum", row.peak_sum)]
+        {
+            let sum = sums.entry((period_of(row), row.feature.as_str(), counter)).or_default();
+            *sum = sum.saturating_add(count);
+        }
+    }
+    sums
 }

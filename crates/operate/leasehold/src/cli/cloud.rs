@@ -260,7 +260,7 @@ async fn fetch_status(target: &AdminTarget) -> Result<v1::CloudStatusResponse, F
 
 async fn print_vendor_status(target: &AdminTarget, output: Output) -> Result<(), Failure> {
     let leader_check = LeaderCheck::fetch(target).await?;
-    let sets = target.call(target.client().list_sets(v1::ListSetsRequest {})).await?.sets;
+    let sets = target.call(target.client().list_sets(v1::ListSetsRequest {})).await?;
     let status = vendor_status(fetch_status(target).await?, sets);
     leader_check.print(output, &status, status_text)
 }
@@ -409,8 +409,9 @@ struct ExchangeHistoryOutput {
     exchanges: Vec<ExchangeOutput>,
 }
 
-fn vendor_status(status: v1::CloudStatusResponse, sets: Vec<v1::LicenseSet>) -> VendorStatus {
-    let contract_ends = sets.into_iter().map(|set| set.contract_end).filter(|end| !end.is_empty());
+fn vendor_status(status: v1::CloudStatusResponse, sets: v1::ListSetsResponse) -> VendorStatus {
+    // Nodes of 0.4.0 name only the ends of their sets.
+    let first_end = sets.sets.into_iter().map(|set| set.contract_end).min();
     let day_ms = status.day_ms.max(1);
     // Rounds to tenths of a day.
     let days = |ms: u64| (ms as f64 / day_ms as f64 * 10.0).round() / 10.0;
@@ -428,7 +429,7 @@ fn vendor_status(status: v1::CloudStatusResponse, sets: Vec<v1::LicenseSet>) -> 
         vendor_keys: status.keys_version,
         contact_age_days: days(status.contact_age_ms),
         contact_left_days: days(status.contact_limit_ms.saturating_sub(status.contact_age_ms)),
-        contract_ends: contract_ends.min(),
+        contract_ends: Some(sets.next_contract_end).filter(|end| !end.is_empty()).or(first_end),
         report_in_flight: Some(status.report_under_way).filter(|report| *report > 0),
         is_test_cluster: day_ms != REAL_DAY_MS,
         is_rehearsal: status.is_rehearsal,
@@ -498,8 +499,8 @@ fn history_text(history: &ExchangeHistoryOutput) -> String {
 fn failure_text(exchange: &ExchangeOutput) -> String {
     match exchange.verdict.as_str() {
         "activation_refused" => {
-            "the vendor refuses the activation code: it is used, too old, or of another \
-             installation; ask the vendor for another one"
+            "the vendor refuses the activation code: it is used, too old, of another \
+             installation, or void since the vendor's database was restored; ask the vendor for another one"
                 .to_owned()
         }
         "retired" => {

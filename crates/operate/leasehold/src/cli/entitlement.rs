@@ -167,7 +167,7 @@ fn read_entitlement_file(path: &Path) -> anyhow::Result<Vec<u8>> {
          file as it was delivered. For a license of an older system, see docs/start/migration.md",
         path.display()
     );
-    let bytes = std::fs::read(path).with_context(unreadable)?;
+    let bytes = file_text::read_at_most(path, ENTITLEMENT_BYTES_MAX).with_context(unreadable)?;
     // An editor may have saved the file with a byte order mark, or in UTF-16.
     Ok(file_text::decode(&bytes).map_or(bytes, String::into_bytes))
 }
@@ -207,6 +207,7 @@ fn diff_sets(old_sets: Vec<v1::LicenseSet>, new_sets: Vec<v1::LicenseSet>) -> Ve
 fn entitled_fields_only(set: &v1::LicenseSet) -> v1::LicenseSet {
     v1::LicenseSet {
         state: v1::SetState::Unspecified.into(),
+        contract_phase: v1::ContractPhase::Unspecified.into(),
         placement: None,
         placed: None,
         ..set.clone()

@@ -7,18 +7,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::builder::{PathBufValueParser, TypedValueParser};
+use leasehold_types::file_text::read_at_most;
 use leasehold_types::limits::SEALED_REPLY_BYTES_MAX;
 
 /// Reads an encrypted reply, a key set or a cluster certificate. A reply can be the largest.
 pub(super) fn read_vendor_file(path: &Path) -> anyhow::Result<Vec<u8>> {
-    let unreadable = || format!("{} can't be read", path.display());
-    let length = fs::metadata(path).with_context(unreadable)?.len();
-    anyhow::ensure!(
-        length <= SEALED_REPLY_BYTES_MAX as u64,
-        "{} has {length} bytes: a file of the vendor has at most {SEALED_REPLY_BYTES_MAX}",
-        path.display()
-    );
-    fs::read(path).with_context(unreadable)
+    read_at_most(path, SEALED_REPLY_BYTES_MAX)
+        .with_context(|| format!("{} can't be read", path.display()))
 }
 
 /// Replaces a leading `~` by the home directory. `directory` is where relative paths start. If it has

@@ -57,6 +57,7 @@ mod tests;
 mod timespan;
 mod usage;
 mod usage_months;
+mod usage_sets;
 mod who;
 
 use std::process::ExitCode;

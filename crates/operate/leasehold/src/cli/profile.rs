@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use clap::Args;
 use leasehold_types::file_text;
+use leasehold_types::limits::SETTINGS_FILE_BYTES_MAX;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::Failure;
@@ -100,7 +101,7 @@ impl Profile {
 
 fn read_text(file: &Path) -> anyhow::Result<String> {
     let unreadable = || format!("{} can't be read", file.display());
-    let bytes = std::fs::read(file).with_context(unreadable)?;
+    let bytes = file_text::read_at_most(file, SETTINGS_FILE_BYTES_MAX).with_context(unreadable)?;
     file_text::decode(&bytes).with_context(unreadable)
 }
 
@@ -109,7 +110,8 @@ fn parse_profiles(file: &Path, text: &str) -> anyhow::Result<Profiles> {
         let offset = error.span().map_or(0, |span| span.start);
         let error = error.to_string().trim_end().to_owned();
         let hint = file_text::explain_parse_error(text, offset, &error);
-        anyhow::anyhow!("{} is not valid: {error}{hint}", file.display())
+        let message = file_text::shorten_lines(&(error + &hint));
+        anyhow::anyhow!("{} is not valid: {message}", file.display())
     })
 }
 

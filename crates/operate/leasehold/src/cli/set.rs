@@ -10,7 +10,8 @@
 use clap::{Args, Subcommand, ValueEnum};
 use leasehold_display::describe_burst_limit;
 use leasehold_display::{
-    UNLIMITED_AUTONOMY_MS, format_duration, new_table, render_table, set_kind_name, set_state_name,
+    UNLIMITED_AUTONOMY_MS, format_duration, new_table, outside_term_name, render_table,
+    set_kind_name, set_state_name,
 };
 use leasehold_wire::v1;
 
@@ -317,7 +318,7 @@ impl From<v1::LicenseSet> for LicenseSetOutput {
             |entry: v1::SetFeature| SetFeatureRow { feature: entry.feature, units: entry.units };
         Self {
             kind: set_kind_name(set.kind()),
-            state: set_state_name(set.state()),
+            state: outside_term_name(&set).unwrap_or_else(|| set_state_name(set.state())),
             away: match set.away() {
                 v1::Away::Unspecified => None,
                 v1::Away::Never => Some("never"),
@@ -367,7 +368,10 @@ pub(super) fn text(sets: &[LicenseSetOutput]) -> String {
         let mut set_cells = vec![
             set.name.clone(),
             set.kind.to_owned(),
-            set.limit.map_or_else(|| set.state.to_owned(), describe_burst_limit),
+            match set.limit.filter(|_| set.state != "ended") {
+                Some(limit) => describe_burst_limit(limit),
+                None => set.state.to_owned(),
+            },
             set.home.clone().unwrap_or_else(|| "floating".to_owned()),
             match (set.away, set.keep) {
                 (None, _) => "-".to_owned(),

@@ -88,6 +88,9 @@ struct UsageTotalsOutput {
     /// Nodes that did not answer. The usage in their journals is missing in `waiting`.
     silent_nodes: Vec<u64>,
     rows: Vec<UsageTotalsRow>,
+    /// By month.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    burst_use: Vec<BurstUseRow>,
 }
 
 #[derive(Debug, Serialize)]
@@ -277,7 +280,8 @@ impl UsageTotalsOutput {
             counters.into_iter().map(counter_row).collect::<Vec<_>>()
         });
         let series = series_text(response.series);
-        Self { series, silent_nodes: response.silent_nodes, rows: rows.collect() }
+        let burst_use = response.burst_use.into_iter().map(BurstUseRow::from).collect();
+        Self { series, silent_nodes: response.silent_nodes, rows: rows.collect(), burst_use }
     }
 
     fn silent_nodes_text(&self) -> String {
@@ -291,7 +295,10 @@ impl UsageTotalsOutput {
     fn csv(&self) -> String {
         let rows = self.rows.iter().map(|row| format!("{},{}", row.cells().join(","), row.series));
         let header = format!("{},series", TOTALS_COLUMNS.join(","));
-        std::iter::once(header).chain(rows).map(|line| line + "\n").collect()
+        let burst = burst::counters(&self.burst_use, |_| "").into_iter().map(
+            |((_, feature, counter), sum)| format!("{feature},burst,{counter},{sum},{sum},0,,,"),
+        );
+        std::iter::once(header).chain(rows).chain(burst).map(|line| line + "\n").collect()
     }
 
     fn text(&self) -> String {
@@ -306,6 +313,7 @@ impl UsageTotalsOutput {
             text.push_str("\ntotals from before the cluster was restored or copied:\n\n");
             text.push_str(&rows_text(&earlier_series));
         }
+        text.push_str(&burst::section(&self.burst_use));
         if !self.silent_nodes.is_empty() {
             text.push_str(&format!("\n{}\n", self.silent_nodes_text()));
         }
@@ -337,7 +345,11 @@ impl DailyUsageOutput {
 
     fn csv(&self) -> String {
         let rows = self.rows.iter().map(|row| row.cells("").join(","));
-        std::iter::once(DAILY_COLUMNS.join(",")).chain(rows).map(|line| line + "\n").collect()
+        let burst = burst::counters(&self.burst_use, |row| &row.period)
+            .into_iter()
+            .map(|((day, feature, counter), sum)| format!("{day},{feature},burst,{counter},{sum}"));
+        let lines = std::iter::once(DAILY_COLUMNS.join(",")).chain(rows).chain(burst);
+        lines.map(|line| line + "\n").collect()
     }
 
     fn text(&self, zone_name: &str) -> String {

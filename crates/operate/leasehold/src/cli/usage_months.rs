@@ -14,7 +14,8 @@ use super::admin::AdminOptions;
 use super::leaderless::LeaderCheck;
 use super::print::{print_notice, write_stdout};
 use super::usage::{DayLimit, days_request, parse_day_limit};
-use super::{Failure, Output, timespan};
+use super::usage_sets::{self, SetUsageRow};
+use super::{Failure, Output, burst, timespan};
 
 #[derive(Debug, Args)]
 pub(super) struct MonthsOptions {
@@ -32,6 +33,9 @@ pub(super) struct MonthsOptions {
     /// Adds the column `undeclared` to --csv.
     #[arg(long, requires = "csv")]
     all_columns: bool,
+    /// With --csv: one row for each license set, as in the vendor's statement. The table and JSON always have them.
+    #[arg(long, requires = "csv", conflicts_with_all = ["all_columns", "tenant", "all_tenants"])]
+    by_set: bool,
     #[command(flatten)]
     connection: AdminOptions,
 }
@@ -56,6 +60,9 @@ impl TenantSelection {
 #[derive(Debug, Serialize)]
 struct MonthlyUsageOutput {
     rows: Vec<MonthlyUsageRow>,
+    /// What the vendor's statement has by license set. Empty if an option asks for tenants.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    sets: Vec<SetUsageRow>,
     /// Why the rows may lack usage, or its tenant.
     warnings: Vec<String>,
 }
@@ -75,7 +82,7 @@ struct MonthlyUsageRow {
 }
 
 pub(super) async fn run(options: MonthsOptions, output: Output) -> Result<(), Failure> {
-    let MonthsOptions { tenants, from, to, csv, all_columns, connection } = options;
+    let MonthsOptions { tenants, from, to, csv, all_columns, by_set, connection } = options;
     let target = connection.target().await?;
     let leader_check = LeaderCheck::fetch(&target).await?;
     let now = timespan::fetch_node_time(&target).await?;
@@ -95,7 +102,11 @@ pub(super) async fn run(options: MonthsOptions, output: Output) -> Result<(), Fa
     }
     if csv {
         months.warnings.iter().for_each(|warning| print_notice(warning));
-        write_stdout(&months.csv(all_columns))?;
+        write_stdout(&if by_set {
+            usage_sets::csv(&months.sets)
+        } else {
+            months.csv(all_columns)
+        })?;
         return leader_check.require_leader();
     }
     let zone_name = now.time_zone().iana_name().unwrap_or("UTC");
@@ -139,7 +150,8 @@ impl From<v1::UsageByMonthResponse> for MonthlyUsageOutput {
                 }
             })
         });
-        Self { rows: rows.collect(), warnings }
+        let sets = response.sets.into_iter().map(SetUsageRow::from).collect();
+        Self { rows: rows.collect(), sets, warnings }
     }
 }
 
@@ -160,12 +172,18 @@ impl MonthlyUsageOutput {
         });
         let header =
             format!("month,tenant,feature,set_kind,counter,counted{}\n", optional(&"undeclared"));
-        std::iter::once(header).chain(lines).collect()
+        let burst_use = Vec::from_iter(self.sets.iter().filter_map(SetUsageRow::burst_use));
+        let burst = burst::counters(&burst_use, |row| &row.period).into_iter().map(
+            |((month, feature, counter), sum)| {
+                format!("{month},,{},burst,{counter},{sum}{}\n", text_cell(feature), optional(&0))
+            },
+        );
+        std::iter::once(header).chain(lines).chain(burst).collect()
     }
 
     fn text(&self, zone_name: &str, no_tenant: &str) -> String {
         let warnings: String = self.warnings.iter().flat_map(|text| ["\n", text, "\n"]).collect();
-        if self.rows.is_empty() {
+        if self.rows.is_empty() && self.sets.is_empty() {
             return format!("no usage is recorded for these months\n{warnings}");
         }
         let month_header = format!("MONTH ({zone_name})");
@@ -189,6 +207,6 @@ impl MonthlyUsageOutput {
             .into_iter()
             .take(columns)
         }));
-        render_table(&table) + &warnings
+        render_table(&table) + &usage_sets::section(&self.sets) + &warnings
     }
 }

@@ -418,7 +418,7 @@ fn needs_immediate_report(vendor_state: &VendorState, ledger: &Ledger) -> bool {
     is_enrolling || vendor_state.exchange_requested_at().is_some() || ledger.has_report_backlog()
 }
 
-/// Whether the daily report is due, or one that looks for a renewal.
+/// Whether the daily report is due, or one that looks for missing units.
 fn is_report_due(vendor_state: &VendorState, ledger: &Ledger) -> bool {
     let Some(last_reply_ms) = vendor_state.last_reply_ms() else { return true };
     let cluster = ledger.bootstrap_config().map(|config| config.cluster).unwrap_or_default();
@@ -432,7 +432,10 @@ fn is_report_due(vendor_state: &VendorState, ledger: &Ledger) -> bool {
     let silent_ms = ledger.clock_ms().saturating_sub(last_reply_ms);
     let sets =
         ledger.installed_entitlement().map_or(&[][..], |installed| &installed.entitlement.sets);
-    silent_ms >= interval_ms || renewals::is_check_due(sets, ledger.wall_ms(), silent_ms, random)
+    let is_pause_over = |since_ms| renewals::is_pause_over(since_ms, silent_ms, random);
+    silent_ms >= interval_ms
+        || renewals::is_check_due(sets, ledger.wall_ms(), silent_ms, random)
+        || ledger.since_withdrawal_ms().is_some_and(is_pause_over)
 }
 
 /// Shortens a duration for test clusters, whose days are shorter. The result is not shorter than

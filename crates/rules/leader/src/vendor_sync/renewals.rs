@@ -1,10 +1,10 @@
 //! When a cluster asks for a renewal between its daily reports: once in the last minutes of a contract, and with a
-//! growing pause while its units are missing. Many contracts end at the same midnight, so all times have jitter.
+//! growing pause while its units are missing, also if the vendor has taken them away. Many contracts end at the same midnight, so all times have jitter.
 
 use std::collections::BTreeSet;
 
 use leasehold_ledger::ExpiryKind;
-use leasehold_ledger::shortfall::{next_day, units_on};
+use leasehold_ledger::shortfall::units_on;
 use leasehold_types::entitlement::{Date, LicenseSet};
 
 use super::{DAY_MS, HOUR_MS};
@@ -29,18 +29,23 @@ pub(super) fn is_check_due(sets: &[LicenseSet], wall_ms: i64, silent_ms: u64, ra
             return left_ms <= MIN_LEAD_MS + random % LEAD_JITTER_MS
                 && left_ms + silent_ms > MIN_LEAD_MS + LEAD_JITTER_MS;
         };
-        let pause_ms = (since_ms / 10).clamp(MIN_PAUSE_MS, MAX_PAUSE_MS);
-        since_ms <= CHECK_FOR_MS
-            && silent_ms.min(since_ms + MIN_PAUSE_MS) >= pause_ms + pause_ms * (random % 100) / 100
+        is_pause_over(since_ms, silent_ms, random)
     };
     let last_days: BTreeSet<Date> =
         sets.iter().map(|set| set.contract_end).filter(is_time).collect();
     last_days.into_iter().any(|last_day| {
-        let later_day = next_day(last_day).map_or(today, |day| day.max(today));
+        let later_day = last_day.add_days(1).map_or(today, |day| day.max(today));
         let [before, after] =
             [last_day, later_day].map(|day| units_on(sets, day, ExpiryKind::Contract));
         before.iter().any(|(feature, units)| after.get(feature) < Some(units))
     })
+}
+
+/// Whether to ask again for units that went missing `since_ms` ago.
+pub(super) fn is_pause_over(since_ms: u64, silent_ms: u64, random: u64) -> bool {
+    let pause_ms = (since_ms / 10).clamp(MIN_PAUSE_MS, MAX_PAUSE_MS);
+    since_ms <= CHECK_FOR_MS
+        && silent_ms.min(since_ms + MIN_PAUSE_MS) >= pause_ms + pause_ms * (random % 100) / 100
 }
 
 #[cfg(test)]

@@ -34,6 +34,7 @@ mod reports;
 mod rows;
 #[cfg(test)]
 pub(crate) mod tests;
+mod withdrawal;
 
 use attempts::FailedAttemptTimes;
 use command::{CloudCommand, CloudEvent, CloudRefusal};
@@ -75,6 +76,9 @@ pub struct VendorState {
     engine_versions: EngineVersions,
     #[serde(default, skip_serializing_if = "is_default")]
     certificate: Option<ClusterCertificate>,
+    /// When an entitlement took units away, on the ledger's clock, unless a later one has added some. From level 5 on.
+    #[serde(default, skip_serializing_if = "is_default")]
+    withdrawn_at_ms: Option<u64>,
 }
 
 /// The cluster's registration at the vendor. Its *identity* is the key that signs its reports.

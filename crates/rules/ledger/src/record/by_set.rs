@@ -9,7 +9,7 @@ use leasehold_types::limits::{DAY_ROWS_MAX, STORED_DAYS_MAX};
 use serde::{Deserialize, Serialize};
 
 use crate::usage::{BurstSecond, Series, SetUsage};
-use crate::{Ledger, Level};
+use crate::{Ledger, Level, TERMS_LEVEL};
 
 pub const SET_USAGE_LEVEL: Level = Level(4);
 /// A second that is further ahead of the ledger's time of day comes from a clock that was wrong.
@@ -34,6 +34,25 @@ impl UsageBySet {
         if self.0.len() > row_count {
             self.prune(from);
         }
+    }
+
+    /// The part of a day's peak that `pool` has after the second with these `units`. The parts of a feature add up
+    /// to its peak, so a day on which one term follows another is not billed twice.
+    ///
+    /// For example, `extra` has had 7 units. If its next term later has 9, the part of that term is 2.
+    fn peak_share(&self, day: Date, pool: &NamedPool, units: &[(NamedPool, u64)]) -> u64 {
+        let newest = self.0.iter().rev().take_while(|((from, _), _)| *from >= Some(day));
+        let peaks = newest.filter(|((from, _), _)| *from == Some(day));
+        let peaks = peaks.map(|((_, pool), record)| (pool, record.counts.burst_peak));
+        let sums = |rows: &mut dyn Iterator<Item = (&NamedPool, u64)>| {
+            let of_feature = rows.filter(|(other, _)| other.feature == pool.feature);
+            of_feature.fold((0_u64, 0_u64), |(own, all), (other, units)| {
+                (if other == pool { units } else { own }, all.saturating_add(units))
+            })
+        };
+        let (own_peak, peak) = sums(&mut { peaks });
+        let (own_units, all_units) = sums(&mut units.iter().map(|(pool, units)| (pool, *units)));
+        own_units.min(own_peak.saturating_add(all_units.saturating_sub(peak)))
     }
 
     /// Drops the oldest row that the vendor has, if it is old or there are too many. Others go only for lack of room.
@@ -91,6 +110,22 @@ impl Ledger {
         days
     }
 
+    /// The usage of all series by license set, and by the first day of each month. Beside the counts is the sum of
+    /// the daily peaks.
+    #[must_use]
+    pub fn set_months(&self) -> BTreeMap<(Option<Date>, &NamedPool), (SetCounts, u64)> {
+        let mut months: BTreeMap<_, (SetCounts, u64)> = BTreeMap::new();
+        for ((from, pool), record) in self.usage.all_totals().flat_map(|totals| &totals.sets.0) {
+            let (counts, _) = months.entry((from.map(Date::first_of_month), pool)).or_default();
+            counts.add(&record.counts);
+        }
+        for ((day, pool), counts) in self.burst_days() {
+            let (_, peak_sum) = months.entry((Some(day.first_of_month()), pool)).or_default();
+            *peak_sum = peak_sum.saturating_add(counts.burst_peak);
+        }
+        months
+    }
+
     /// Whether burst use in this second has yet to be counted. Seconds arrive in order, and each counts once.
     #[must_use]
     pub fn lacks_burst_second(&self, unix_s: u64) -> bool {
@@ -105,18 +140,20 @@ impl Ledger {
                 continue;
             }
             self.usage.last_burst_s = *unix_s;
-            for &(pool, units) in units {
-                if self.is_burst(pool)
-                    && let Some(pool) =
-                        self.pools.get(&pool).and_then(|pool| self.sets.name_pool(&pool.spec))
-                {
-                    let counts = SetCounts {
-                        burst_seconds: units,
-                        burst_peak: units,
-                        ..SetCounts::default()
-                    };
-                    self.usage.totals.sets.add(Some(*day), pool, &counts);
-                }
+            let named = units.iter().filter(|(pool, _)| self.is_burst(*pool)).filter_map(
+                |(pool, units)| Some((self.sets.name_pool(&self.pools.get(pool)?.spec)?, *units)),
+            );
+            let named: Vec<(NamedPool, u64)> = named.collect();
+            for (pool, units) in &named {
+                let sets = &mut self.usage.totals.sets;
+                let burst_peak = if self.level >= TERMS_LEVEL {
+                    sets.peak_share(*day, pool, &named)
+                } else {
+                    *units
+                };
+                let counts =
+                    SetCounts { burst_seconds: *units, burst_peak, ..SetCounts::default() };
+                sets.add(Some(*day), pool.clone(), &counts);
             }
         }
     }

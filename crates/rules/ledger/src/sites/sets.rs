@@ -13,6 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use leasehold_types::entitlement::calendar::ContractPhase;
 use leasehold_types::entitlement::{Date, Entitlement, LicenseSet, SetKind, covers};
 use leasehold_types::exchange::NamedPool;
 use leasehold_types::limits::SERIALS_SKIPPED_MAX;
@@ -73,14 +74,6 @@ pub struct SetRecord {
     pub maintenance_until: Date,
     /// The last day on which the set may be granted.
     pub contract_end: Date,
-}
-
-/// The state of a contract on the ledger's day.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ContractPhase {
-    NotStarted,
-    Running,
-    Ended,
 }
 
 /// What expires on a certain day: a set's contract, or its maintenance.
@@ -238,7 +231,7 @@ impl SetRecord {
     fn new(set: &LicenseSet, today: Option<Date>, previous: Option<&Self>) -> Self {
         Self {
             kind: set.kind,
-            contract: ContractPhase::on_day(set, today),
+            contract: contract_phase(set, today),
             state: match (set.kind, previous) {
                 (SetKind::Production | SetKind::Burst, _) => SetState::Active,
                 (SetKind::Backup, None) => SetState::Standby,
@@ -307,16 +300,9 @@ impl SetRecord {
     }
 }
 
-impl ContractPhase {
-    /// The state of the contract of `set`. Until a leader has reported the day, every contract is
-    /// treated as running.
-    fn on_day(set: &LicenseSet, today: Option<Date>) -> Self {
-        match today {
-            Some(today) if today < set.starts => ContractPhase::NotStarted,
-            Some(today) if today > set.contract_end => ContractPhase::Ended,
-            Some(_) | None => ContractPhase::Running,
-        }
-    }
+/// Until a leader has reported the day, every contract is treated as running.
+fn contract_phase(set: &LicenseSet, today: Option<Date>) -> ContractPhase {
+    today.map_or(ContractPhase::Running, |today| set.phase_on(today))
 }
 
 impl Ledger {
@@ -360,6 +346,7 @@ impl Ledger {
             self.carry_placements_over(&entitlement.sets);
             // A burst set may have got a limit. The pools exist now, so this is not refused.
             self.set_pools(&entitlement)?;
+            self.note_withdrawal(&entitlement.sets);
         }
         for set in &entitlement.sets {
             self.rebuild_set_record(set);
@@ -434,7 +421,7 @@ impl Ledger {
         let Some(installed) = &self.entitlement else { return };
         let mut events = Vec::new();
         for set in &installed.entitlement.sets {
-            let contract = ContractPhase::on_day(set, self.today);
+            let contract = contract_phase(set, self.today);
             if let Some(record) = self.sets.records.get_mut(&set.name)
                 && record.contract != contract
             {

@@ -175,7 +175,8 @@ impl Ledger {
         terms
     }
 
-    pub(super) fn entitled_sets(&self) -> &[LicenseSet] {
+    #[must_use]
+    pub fn entitled_sets(&self) -> &[LicenseSet] {
         self.entitlement.as_ref().map_or(&[], |installed| &installed.entitlement.sets)
     }
 }

@@ -143,3 +143,33 @@ fn a_burst_limit_outlasts_early_and_late_renewals() {
     assert_eq!(limit_of(&ledger), Some(3));
     assert!(ledger.pools().values().all(|pool| pool.spec.entitled.get() == 3));
 }
+
+#[test]
+fn the_loss_of_units_is_remembered_until_some_come_back() {
+    let set = term("main", "2026-01-01");
+    for (level, expected) in [(4, None), (5, Some(0))] {
+        let mut ledger = ledger_at(level, vec![set.clone()]);
+        ledger.today = Some(date("2026-12-01"));
+        for (sets, expected) in [(vec![], expected), (vec![], expected), (vec![set.clone()], None)]
+        {
+            renew(&mut ledger, sets);
+            assert_eq!(ledger.since_withdrawal_ms(), expected);
+        }
+    }
+}
+
+#[test]
+fn a_day_has_one_burst_peak_although_the_term_changes_in_it() {
+    let sets = vec![burst("extra", "2026-01-01"), burst("extra-2026-12-01", "2026-12-01")];
+    for (level, expected) in [(4, [7, 9]), (5, [7, 2])] {
+        let mut ledger = ledger_at(level, sets.clone());
+        let uses = ledger.pools().keys().copied().zip([7, 9]).zip(1..);
+        let seconds = uses.map(|(units, unix_s)| {
+            (date("2026-11-30"), crate::usage::BurstSecond { unix_s, units: vec![units] })
+        });
+        let seconds = seconds.collect();
+        ledger.apply(&Command::CountBurstUse { seconds });
+        let days = ledger.burst_days();
+        assert_eq!(Vec::from_iter(days.values().map(|counts| counts.burst_peak)), expected);
+    }
+}

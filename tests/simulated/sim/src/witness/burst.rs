@@ -11,6 +11,7 @@ use crate::entitlements::{parse, production_set};
 const BURST_UNITS: u64 = 500;
 /// The cluster samples once a second, and the clocks of nodes are aligned only within a round trip.
 const SAMPLING_ERROR_UNIT_S: u64 = 10;
+const PEAK_ERROR_UNITS: u64 = 1;
 
 /// The backup set has another feature here, because its units would be used first.
 pub(super) fn license_sets() -> Vec<LicenseSet> {
@@ -25,6 +26,13 @@ pub(super) fn license_sets() -> Vec<LicenseSet> {
 
 impl Judge<'_> {
     pub(super) fn judge_burst_bill(&mut self, scene: &Scene) -> Result<(), String> {
+        for (start_ms, billed) in self.reports.burst_units.range(scene.span_ms.clone()) {
+            let sampled_ms = start_ms + 500..start_ms + 1_500;
+            let held = self.truth.use_in(&sampled_ms).peak.end().saturating_sub(PRODUCTION_UNITS);
+            if *billed > held + PEAK_ERROR_UNITS {
+                return Err(format!("{billed} burst units for {held} at {start_ms}, in {scene:?}"));
+            }
+        }
         let billed: u64 =
             self.reports.burst_units.range(scene.span_ms.clone()).map(|(_, units)| units).sum();
         let (used, held) =

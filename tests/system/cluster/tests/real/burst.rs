@@ -1,5 +1,6 @@
 //! A burst set at three nodes and a License Node, from the order to the statement, through the death of the leader.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
@@ -81,6 +82,14 @@ async fn the_statement_has_the_time_above_the_bought_units_and_no_caller_is_deni
         "{rows:?}"
     );
 
+    let months = run_admin(&mut cluster, node, &["usage", "months", "--csv", "--by-set"]).await;
+    let bill = license_node.run(&["statement", "close", &month, "--dry-run", "--csv", "--by-set"]);
+    assert_eq!(billed_lines(&months), billed_lines(&bill.unwrap()));
+    for command in ["totals", "days", "months"] {
+        let csv = run_admin(&mut cluster, node, &["usage", command, "--csv"]).await;
+        assert!(csv.contains(&format!("{FEATURE},burst,burst_peak_sum,")), "{csv}");
+    }
+
     let placed = run_admin(
         &mut cluster,
         node,
@@ -92,6 +101,18 @@ async fn the_statement_has_the_time_above_the_bought_units_and_no_caller_is_deni
         engines[0].checkout(&[(FEATURE, BOUGHT + 1)]).await.err()
     })
     .await;
+}
+
+/// The columns that the cluster's CSV by set shares with the vendor's.
+fn billed_lines(csv: &str) -> BTreeSet<Vec<&str>> {
+    let header: Vec<&str> = csv.lines().next().unwrap().split(',').collect();
+    let columns =
+        ["set", "feature", "kind", "recognitions", "burst_seconds", "burst_peak", "burst_peak_sum"]
+            .map(|name| header.iter().position(|column| *column == name).unwrap());
+    let rows = csv.lines().skip(1).map(|line| line.split(',').collect::<Vec<_>>());
+    let lines = rows.map(|cells| columns.iter().map(|column| cells[*column]).collect::<Vec<_>>());
+    // A cluster that has not reported since the month ended has a row without a set.
+    lines.filter(|line| !line[0].is_empty()).collect()
 }
 
 /// Each line makes calls of 3 to 6 s, one after the other. Returns when each call had its license.

@@ -37,7 +37,8 @@ pub(super) fn parse_policy_file(name: &str, bytes: &[u8]) -> Result<PolicyFile, 
     let file = read_document(&text).map_err(|Mistake { offset, cause }| {
         let line = 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
         let hints = file_text::explain_parse_error(&text, offset, &cause);
-        format!("{name}, line {line}: {cause}{hints}").replace('\n', "; ")
+        file_text::shorten_lines(&format!("{name}, line {line}: {cause}{hints}"))
+            .replace('\n', "; ")
     })?;
     if file.policy.tenants.is_empty() {
         return Err(format!(

@@ -85,7 +85,10 @@ impl SimulatedFollower {
                     ..Default::default()
                 }),
             ),
-            ("ListSets", grpc_frame(&v1::ListSetsResponse { sets: sets.clone() })),
+            (
+                "ListSets",
+                grpc_frame(&v1::ListSetsResponse { sets: sets.clone(), ..Default::default() }),
+            ),
             (
                 "ShowEntitlement",
                 grpc_frame(&v1::ShowEntitlementResponse { sets, ..Default::default() }),
