@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 
 use leasehold_clock::{Clock, SharedDeadline};
-use leasehold_wire::v1::{PolicyRule, Reason};
+use leasehold_wire::v1::{CheckoutLine, PolicyRule, Reason};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::error::{CheckinError, UnknownFeature};
@@ -51,7 +51,7 @@ pub struct Guard {
     /// Usage counts, which the guard adds and the client's task reports.
     unreported: Arc<Unreported>,
     /// The features of the checkout.
-    features: Vec<String>,
+    lines: Arc<[CheckoutLine]>,
 }
 
 /// Checks whether a guard's license is valid, without locking and without allocating, so that a
@@ -145,11 +145,11 @@ impl Guard {
         sender: &GuardStateSender,
         releases: mpsc::UnboundedSender<Release>,
         unreported: Arc<Unreported>,
-        features: Vec<String>,
+        lines: Arc<[CheckoutLine]>,
     ) -> Self {
         let state = sender.state.subscribe();
         let probe = Arc::clone(&sender.probe);
-        Self { key, clock, state, probe, releases, unreported, features }
+        Self { key, clock, state, probe, releases, unreported, lines }
     }
 
     /// Returns whether the license is valid at this moment. This is the cheapest check: see
@@ -260,8 +260,9 @@ impl Guard {
     /// # Errors
     /// The checkout does not have this feature. Nothing is counted.
     pub fn report(&self, feature: &str, usage: Usage) -> Result<(), UnknownFeature> {
-        if !self.features.iter().any(|checked_out| checked_out == feature) {
-            let known = self.features.join(", ");
+        let features = self.lines.iter().map(|line| line.feature.as_str());
+        if !features.clone().any(|checked_out| checked_out == feature) {
+            let known = Vec::from_iter(features).join(", ");
             return Err(UnknownFeature { feature: feature.to_owned(), known });
         }
         self.unreported.add(feature, usage);

@@ -9,6 +9,7 @@
 //! * **DNS.** It refreshes the addresses of unused nodes, too, in case DNS fails with the node in use.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use leasehold_types::proof::VendorKeys;
 use leasehold_wire::v1::EngineNode;
@@ -48,7 +49,8 @@ pub(crate) struct NodeConnections {
 }
 
 struct KnownNode {
-    connection: Connection,
+    /// Shared with each request in flight.
+    connection: Arc<Connection>,
     /// The cluster has listed this address for a single node, so it is no load balancer's.
     is_one_node: bool,
     reconnected_at_ms: u64,
@@ -58,8 +60,8 @@ struct KnownNode {
 
 pub(crate) enum NodeNews {
     Listed { by: NodeIndex, nodes: Vec<EngineNode> },
-    Reconnected { node: NodeIndex, connection: Box<Connection> },
-    CertificateAccepted { node: NodeIndex, connection: Box<Connection>, reload_count: u64 },
+    Reconnected { node: NodeIndex, connection: Arc<Connection> },
+    CertificateAccepted { node: NodeIndex, connection: Arc<Connection>, reload_count: u64 },
 }
 
 impl NodeConnections {
@@ -75,7 +77,7 @@ impl NodeConnections {
             .zip(source)
             .map(|(credentials, source)| CertificateWatch::new(credentials, &source));
         let nodes = config.endpoints.iter().map(|endpoint| {
-            let connection = dialer.dial(&endpoint.address)?;
+            let connection = Arc::new(dialer.dial(&endpoint.address)?);
             Ok(KnownNode { connection, is_one_node: false, reconnected_at_ms: 0, reload_count: 0 })
         });
         Ok(Self {
@@ -107,12 +109,12 @@ impl NodeConnections {
         add_proof_failure(last_error, &self.connections(nodes));
     }
 
-    pub(crate) fn connection(&self, node: NodeIndex) -> Connection {
-        self.nodes[node].connection.clone()
+    pub(crate) fn connection(&self, node: NodeIndex) -> Arc<Connection> {
+        Arc::clone(&self.nodes[node].connection)
     }
 
     fn connections(&self, nodes: &[NodeIndex]) -> Vec<Connection> {
-        nodes.iter().map(|node| self.connection(*node)).collect()
+        nodes.iter().map(|node| Connection::clone(&self.nodes[*node].connection)).collect()
     }
 
     /// Starts the background work that is due.
@@ -161,7 +163,7 @@ impl NodeConnections {
         let timeout_ms = self.dialer.deadlines.call_ms;
         self.requests.spawn(async move {
             let is_serving = connection.is_serving(timeout_ms).await.ok()?;
-            is_serving.then(|| NodeNews::Reconnected { node, connection: Box::new(connection) })
+            is_serving.then(|| NodeNews::Reconnected { node, connection: Arc::new(connection) })
         });
     }
 
@@ -176,7 +178,7 @@ impl NodeConnections {
                 let must_serve = router.state(node) == NodeState::Up;
                 self.requests.spawn(async move {
                     let is_serving = connection.is_serving(timeout_ms).await.ok()?;
-                    let connection = Box::new(connection);
+                    let connection = Arc::new(connection);
                     (is_serving || !must_serve).then_some(NodeNews::CertificateAccepted {
                         node,
                         connection,
@@ -201,14 +203,14 @@ impl NodeConnections {
             NodeNews::Reconnected { node, .. } if machine.router().state(node) == NodeState::Up => {
             }
             NodeNews::Reconnected { node, connection } => {
-                self.nodes[node].connection = *connection;
+                self.nodes[node].connection = connection;
                 machine.on_reconnected(now_ms, node);
             }
             NodeNews::CertificateAccepted { node, connection, reload_count } => {
                 let known = &mut self.nodes[node];
                 // The index may belong to another node by now.
                 if known.connection.address() == connection.address() {
-                    known.connection = *connection;
+                    known.connection = connection;
                     known.reload_count = reload_count;
                 }
             }
@@ -261,6 +263,7 @@ impl NodeConnections {
         tracing::info!(address, site, "the client has found another node of the cluster");
         connection.refresh_addresses();
         let is_same_site = !self.site.is_empty() && *site == self.site;
+        let connection = Arc::new(connection);
         let known = KnownNode { connection, is_one_node, reconnected_at_ms: 0, reload_count: 0 };
         // Its address may not work from here.
         match self.nodes.get_mut(machine.add_node(is_same_site, NodeState::Unconfirmed)) {

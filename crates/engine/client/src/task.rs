@@ -11,6 +11,7 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use leasehold_types::names::TenantName;
 use leasehold_wire::v1::{CheckoutLine, PolicyRule};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
+use tokio::time::{Instant, Sleep, sleep};
 use tonic::Code;
 
 use crate::check::CheckPlan;
@@ -78,12 +80,16 @@ pub(crate) struct ClientTask {
     /// Whether a node has rejected some usage since the last flush.
     has_uncounted_usage: bool,
     has_logged_invalid_tenant: bool,
+    /// When the task took the input that it handles.
+    now_ms: u64,
+    /// Empty between two inputs. It only keeps its memory.
+    notices: Vec<ClientNotice>,
 }
 
 /// The channels through which the task reports on one checkout.
 struct GuardEntry {
     /// The features of the checkout, each with its number of units.
-    lines: Vec<CheckoutLine>,
+    lines: Arc<[CheckoutLine]>,
     /// The caller of `Client::checkout`. `None` after it got its guard.
     checkout_waiter: Option<CheckoutReply>,
     /// Updates the state of the guard. `None` before there is a guard.
@@ -126,6 +132,8 @@ impl ClientTask {
             flush_waiters: Vec::new(),
             has_uncounted_usage: false,
             has_logged_invalid_tenant: false,
+            now_ms: 0,
+            notices: Vec::new(),
         }
     }
 
@@ -137,9 +145,10 @@ impl ClientTask {
     /// completed or timed out.
     pub(crate) async fn run(mut self) {
         let mut has_handles = true;
+        let mut timer = pin!(sleep(SLEEP_MAX));
         while has_handles || !self.machine.is_empty() || self.machine.is_reporting(self.clock.now())
         {
-            let first_input = self.next_input(has_handles).await;
+            let first_input = self.next_input(has_handles, timer.as_mut()).await;
             has_handles &= !matches!(first_input, ClientTaskInput::Request(None));
             self.handle(first_input);
             for _ in 1..INPUTS_PER_TURN_MAX {
@@ -148,7 +157,7 @@ impl ClientTask {
             }
             // When all check-ins are done, the last reports don't wait for the next interval.
             if !has_handles && !self.machine.has_endings() {
-                self.machine.hurry_reports(self.clock.now());
+                self.machine.hurry_reports(self.now_ms);
             }
             self.apply_effects();
         }
@@ -159,20 +168,29 @@ impl ClientTask {
         }
     }
 
-    async fn next_input(&mut self, has_handles: bool) -> ClientTaskInput {
+    async fn next_input(
+        &mut self,
+        has_handles: bool,
+        mut timer: Pin<&mut Sleep>,
+    ) -> ClientTaskInput {
         let now_ms = self.clock.now();
         let report_at_ms = self.failure_reporter.next_wake(&self.machine);
         let wake_at_ms = self.machine.next_wake().into_iter().chain(report_at_ms).min();
         let sleep_duration = wake_at_ms.map_or(SLEEP_MAX, |at_ms| {
             Duration::from_millis(at_ms.saturating_sub(now_ms)).min(SLEEP_MAX)
         });
+        // An earlier timer costs tokio a system call, and waking too early does no harm. So it is never postponed.
+        let wake_at = Instant::now() + sleep_duration;
+        if timer.is_elapsed() || wake_at < timer.deadline() {
+            timer.as_mut().reset(wake_at);
+        }
         tokio::select! {
             biased;
             Some(news) = self.nodes.next_news() => ClientTaskInput::NodeNews(news),
             Some(release) = self.releases.recv() => ClientTaskInput::Release(release),
             Some(Ok(completion)) = self.in_flight_rpcs.join_next() => ClientTaskInput::Completion(completion),
             request = self.requests.recv(), if has_handles => ClientTaskInput::Request(request),
-            () = tokio::time::sleep(sleep_duration) => ClientTaskInput::Wake,
+            () = timer => ClientTaskInput::Wake,
         }
     }
 
@@ -187,6 +205,7 @@ impl ClientTask {
     }
 
     fn handle(&mut self, input: ClientTaskInput) {
+        self.now_ms = self.clock.now();
         match input {
             ClientTaskInput::Request(None) => {}
             ClientTaskInput::Request(Some(request)) => self.handle_request(request),
@@ -194,13 +213,13 @@ impl ClientTask {
             ClientTaskInput::Release(Release::Canceled(key)) => self.cancel(key),
             ClientTaskInput::Completion((rpc_id, result)) => {
                 self.abort_handles.remove(&rpc_id);
-                self.machine.on_call_ended(self.clock.now(), rpc_id, result);
+                self.machine.on_call_ended(self.now_ms, rpc_id, result);
             }
             ClientTaskInput::NodeNews(news) => {
-                self.nodes.apply(self.clock.now(), news, &mut self.machine);
-                self.machine.tick(self.clock.now());
+                self.nodes.apply(self.now_ms, news, &mut self.machine);
+                self.machine.tick(self.now_ms);
             }
-            ClientTaskInput::Wake => self.machine.tick(self.clock.now()),
+            ClientTaskInput::Wake => self.machine.tick(self.now_ms),
         }
         // Notices go out after each input, so the next one finds the guards up to date. And they go
         // out before any RPC: the observer must learn that a license is no longer in use before a
@@ -218,10 +237,9 @@ impl ClientTask {
         if reply.is_abandoned() {
             return;
         }
-        let lines = terms.lines.clone();
+        let lines = terms.lines.as_slice().into();
         let tenant = self.valid_or_empty(tenant);
-        let Some(key) = self.machine.start_checkout(self.clock.now(), tenant, terms, is_patient)
-        else {
+        let Some(key) = self.machine.start_checkout(self.now_ms, tenant, terms, is_patient) else {
             return reply.send(Err(CheckoutError::Overloaded { most: MAX_PENDING_CHECKOUTS }));
         };
         if reply.set_key(key) {
@@ -270,7 +288,7 @@ impl ClientTask {
                     let Ok(release) = self.releases.try_recv() else { break };
                     self.handle(ClientTaskInput::Release(release));
                 }
-                self.flush_waiters.push((self.machine.begin_flush(self.clock.now()), reply));
+                self.flush_waiters.push((self.machine.begin_flush(self.now_ms), reply));
             }
             ClientRequest::Status { reply } => {
                 let [asking, active, lapsed, ending] = self.machine.counts();
@@ -283,19 +301,22 @@ impl ClientTask {
         if let Some(entry) = self.guards.get_mut(&release.key) {
             entry.checkin_waiter = release.reply;
         }
-        self.machine.depart(self.clock.now(), release.key);
+        self.machine.depart(self.now_ms, release.key);
     }
 
     fn dispatch_notices(&mut self) {
-        for notice in self.machine.take_notices() {
+        let mut notices = std::mem::take(&mut self.notices);
+        self.machine.move_notices_to(&mut notices);
+        for notice in notices.drain(..) {
             self.dispatch_notice(notice);
         }
+        self.notices = notices;
     }
 
     /// Dispatches the state machine's notices, and sends and aborts its RPCs.
     fn apply_effects(&mut self) {
         self.dispatch_notices();
-        let now_ms = self.clock.now();
+        let now_ms = self.now_ms;
         self.nodes.poll(now_ms, self.machine.router());
         for rpc in self.machine.take_calls() {
             let connection = self.nodes.connection(rpc.node);
@@ -304,7 +325,8 @@ impl ClientTask {
                 self.abort_handles.insert(rpc.id, handle);
                 self.in_flight_rpcs.spawn(send_abortable_rpc(connection, rpc, aborted));
             } else {
-                self.in_flight_rpcs.spawn(send_rpc(connection, rpc));
+                // Spawning copies a future several times, and this one is large.
+                self.in_flight_rpcs.spawn(Box::pin(send_rpc(connection, rpc)));
             }
         }
         for rpc_id in self.machine.take_calls_to_abort() {
@@ -331,7 +353,7 @@ impl ClientTask {
 
     /// Passes a notice of the state machine on to the guard, the waiting caller and the observer.
     fn dispatch_notice(&mut self, notice: ClientNotice) {
-        let at_ms = self.clock.now();
+        let at_ms = self.now_ms;
         match notice {
             ClientNotice::Granted { key, sent_ms, valid_until_ms } => {
                 self.notify_granted(key, sent_ms, at_ms, valid_until_ms);
@@ -371,7 +393,6 @@ impl ClientTask {
         self.set_state(key, state, None);
         let Some(entry) = self.guards.get_mut(&key) else { return };
         let lines = entry.lines.iter().map(|line| (line.feature.clone(), line.units)).collect();
-        let features = entry.lines.iter().map(|line| line.feature.clone()).collect();
         let waiter = entry.checkout_waiter.take();
         let began = Use::Began { guard: key, lines, sent_ms, at_ms, valid_until_ms };
         // Only the first grant creates a guard. A later grant replaces the guard's expired license.
@@ -380,7 +401,8 @@ impl ClientTask {
             let clock = self.clock.clone();
             let releases = self.release_sender.clone();
             let unreported = self.machine.unreported(key).unwrap_or_default();
-            let guard = Guard::new(key, clock, sender, releases, unreported, features);
+            let guard =
+                Guard::new(key, clock, sender, releases, unreported, Arc::clone(&entry.lines));
             self.notify_observer(&began);
             waiter.send(Ok(guard));
         } else {
@@ -446,7 +468,7 @@ fn may_wait(rpc: &OutgoingRpc) -> bool {
 /// Like [`send_rpc`], but gives up when the sender of `aborted` is dropped. That resets the HTTP/2
 /// stream, and the node removes the checkout from its queue.
 async fn send_abortable_rpc(
-    connection: Connection,
+    connection: Arc<Connection>,
     rpc: OutgoingRpc,
     aborted: oneshot::Receiver<Infallible>,
 ) -> RpcCompletion {
@@ -460,7 +482,7 @@ async fn send_abortable_rpc(
 }
 
 /// Sends an RPC to its node and waits for the answers.
-async fn send_rpc(connection: Connection, rpc: OutgoingRpc) -> RpcCompletion {
+async fn send_rpc(connection: Arc<Connection>, rpc: OutgoingRpc) -> RpcCompletion {
     let result = match rpc.items {
         RpcItems::Checkout(items) => connection
             .checkout_with_deadline(items, rpc.deadline_ms)

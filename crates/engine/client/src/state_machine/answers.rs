@@ -488,7 +488,7 @@ impl ClientMachine {
         let can_end = |session: &super::Session| {
             session.is_checkin_deferred && session.in_flight_rpc.is_none()
         };
-        if self.sessions.get(&key).is_some_and(can_end) {
+        if self.sessions.get(&key).is_some_and(|session| can_end(session)) {
             self.become_ending(now_ms, key);
             self.reschedule(key);
         }

@@ -165,7 +165,8 @@ pub struct ClientMachine {
     router: Router,
     /// One for each node, with the router's indexes.
     links: Vec<NodeLink>,
-    sessions: BTreeMap<CheckoutKey, Session>,
+    /// Boxed, because the map moves its values at each insertion and removal.
+    sessions: BTreeMap<CheckoutKey, Box<Session>>,
     /// How many sessions are `Asking`.
     asking_count: usize,
     /// The timer queue: when each session is due, earliest first.
@@ -396,6 +397,11 @@ impl ClientMachine {
         std::mem::take(&mut self.notices)
     }
 
+    /// Like [`ClientMachine::take_notices`], into a buffer that the caller uses again.
+    pub(crate) fn move_notices_to(&mut self, buffer: &mut Vec<ClientNotice>) {
+        buffer.append(&mut self.notices);
+    }
+
     /// Whether there are no sessions, and no canceled checkouts that may still be granted. A usage
     /// report may still be pending.
     pub fn is_empty(&self) -> bool {
@@ -532,7 +538,7 @@ impl ClientMachine {
     fn add_session(&mut self, session: Session) -> CheckoutKey {
         let key = self.next_key;
         self.next_key += 1;
-        self.sessions.insert(key, session);
+        self.sessions.insert(key, Box::new(session));
         self.reschedule(key);
         key
     }

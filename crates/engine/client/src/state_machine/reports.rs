@@ -219,7 +219,8 @@ impl ClientMachine {
 
     fn has_unreported_usage(&self) -> bool {
         let mut sessions = self.sessions.values().filter(|session| session.has_numbered_reports);
-        !self.reports.pending_items.is_empty() || sessions.any(Session::has_unreported_usage)
+        !self.reports.pending_items.is_empty()
+            || sessions.any(|session| session.has_unreported_usage())
     }
 
     /// Whether usage is still being reported. Returns `false` once a report has been unacknowledged
