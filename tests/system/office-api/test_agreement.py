@@ -48,7 +48,8 @@ def page(node, browser, path, **query):
 
 
 def links(answer, pattern):
-    return [html.unescape(each) for each in re.findall(f'href="({pattern}[^"]*)"', answer.text)]
+    found = map(html.unescape, re.findall('href="([^"]*)"', answer.text))
+    return [link[1:] for link in found if re.match(r"\." + pattern, link)]
 
 
 @pytest.fixture(scope="module", params=["sqlite", "postgres"])
@@ -171,7 +172,8 @@ def test_burst_use_that_an_order_covers_is_named_and_marked(banks):
     banks.sql("DELETE FROM statements")
     preview = ["statement", "close", day(0)[:7], "--dry-run"]
     rows = banks.get(f"/statements/{day(0)[:7]}/preview")["sets"]
-    assert [row["undelivered_days"] for row in rows if "undelivered_days" in row] == [[day(0)]]
+    [own] = [row for row in rows if row["cluster"] == cluster and row["period"] == "this month"]
+    assert own["undelivered_days"] == [day(0)]
     assert "may pay twice" in banks.command(*preview)
     shown = page(banks, sign_in(banks, "billing"), "/statement", month=day(0)[:7])
     assert "may pay twice" in shown.text
