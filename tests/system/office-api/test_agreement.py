@@ -129,7 +129,7 @@ def test_the_page_takes_each_sets_file_that_the_command_takes(banks):
     file, number = banks.folder / "sets.toml", str(banks.add_installation()["id"])
 
     def hidden(answer):
-        fields = re.findall('type="hidden" name="(?!edit)(.*?)" value="(.*?)"', answer.text, re.S)
+        fields = re.findall('type="hidden" name="(?!edit)(.*?)" value="([^"]*)"', answer.text)
         return {name: html.unescape(value) for name, value in fields}
 
     for content in [

@@ -11,12 +11,14 @@
 //! | [`Watchdog`] | a loop of this process that hangs |
 //! | [`Progress`] | a machine that falls silent |
 //! | [`replace_file`] | a crash during a write |
+//! | [`read_at_most`] | a file without end |
 //! | [`DependencyHealth`] | a failure that stays unnoticed |
 //!
 //! Use tokio's `spawn_blocking` only for work that is needed to grant licenses, such as writing to
 //! the data disk. Other calls that hang would use up the threads that are reserved for this work.
 
 mod blocking;
+mod bounded_read;
 mod durable;
 mod health;
 mod line_writer;
@@ -28,6 +30,7 @@ mod watchdog;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use blocking::{run_on_new_thread, runtime_with_reserved_threads};
+pub use bounded_read::read_at_most;
 pub use durable::replace_file;
 pub use health::{DependencyHealth, OperationGuard};
 pub use line_writer::{LineSink, LineWriter};

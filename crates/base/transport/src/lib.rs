@@ -34,6 +34,7 @@ use std::sync::Arc;
 
 pub use certificates::credentials::{Credentials, ReloadableConfig};
 pub use certificates::expiry::unix_now_s;
+pub use certificates::files::read_tls_file;
 pub use certificates::files::{CredentialPaths, TlsError, TlsFiles, validate_revocation_file};
 pub use certificates::fingerprint::certificate_id;
 pub use certificates::holder::CertificateHolder;

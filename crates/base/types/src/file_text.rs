@@ -5,8 +5,6 @@
 //! expanded.
 
 use std::fmt::Write as _;
-use std::fs::File;
-use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 /// A file that is not text in UTF-8 or UTF-16.
@@ -15,20 +13,6 @@ use std::path::{Path, PathBuf};
 pub struct TextEncodingError {
     pub line: usize,
     pub byte: u8,
-}
-
-/// Reads a file that may also be a pipe or a device.
-///
-/// # Errors
-/// If it can't be read, or has more than `max_bytes`.
-pub fn read_at_most(path: &Path, max_bytes: usize) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    File::open(path)?.take(max_bytes as u64 + 1).read_to_end(&mut bytes)?;
-    if bytes.len() > max_bytes {
-        let message = format!("it is too large: expected at most {max_bytes} bytes");
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
-    }
-    Ok(bytes)
 }
 
 /// Cuts the middle out of long lines, because a parser's message quotes a line or a value of any length.
@@ -182,9 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_endless_file_is_refused_and_a_long_line_is_shortened() {
-        let error = read_at_most(Path::new("/dev/zero"), 10).unwrap_err();
-        assert_eq!(error.to_string(), "it is too large: expected at most 10 bytes");
+    fn a_long_line_keeps_both_ends() {
         let message = shorten_lines(&format!("line 1\n{}, expected a number", "ä".repeat(9_000)));
         assert!(message.starts_with("line 1\nää") && message.ends_with("ää, expected a number"));
         assert!(message.len() < 1_300, "{message}");

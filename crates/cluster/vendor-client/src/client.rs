@@ -15,8 +15,6 @@ use leasehold_types::exchange::{
     CONTENT_TYPE as SEALED_MEDIA_TYPE, EXCHANGE_PATH, ExchangeStep, KEYS_PATH,
 };
 use leasehold_types::file_text;
-use leasehold_types::file_text::read_at_most;
-use leasehold_types::limits::TLS_FILE_BYTES_MAX;
 use leasehold_types::limits::{KEY_SET_BYTES_MAX, SEALED_REPLY_BYTES_MAX};
 use leasehold_types::names::{ShortText, Url};
 use reqwest::header::{
@@ -385,7 +383,7 @@ async fn page_title_suffix(response: Response) -> String {
 }
 
 fn read_file(path: &Path) -> Result<Vec<u8>, CloudSettingsError> {
-    read_at_most(path, TLS_FILE_BYTES_MAX).map_err(|error| CloudSettingsError::Unreadable {
+    leasehold_transport::read_tls_file(path).map_err(|error| CloudSettingsError::Unreadable {
         path: path.to_owned(),
         source: leasehold_transport::explain_tilde(path, error),
     })

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
 
-use leasehold_types::file_text::read_at_most;
+use leasehold_host::read_at_most;
 use leasehold_types::limits::TLS_FILE_BYTES_MAX;
 use leasehold_types::names::NodeId;
 use rustls::client::verify_server_name;
@@ -314,8 +314,16 @@ impl fmt::Debug for CredentialPaths {
     }
 }
 
+/// Reads certificates, a key or revocation lists.
+///
+/// # Errors
+/// If the file can't be read, or is too large to be one of those.
+pub fn read_tls_file(file: &Path) -> io::Result<Vec<u8>> {
+    read_at_most(file, TLS_FILE_BYTES_MAX)
+}
+
 fn read_file(file: &Path) -> Result<Vec<u8>, TlsError> {
-    read_at_most(file, TLS_FILE_BYTES_MAX).map_err(|source| {
+    read_tls_file(file).map_err(|source| {
         if may_be_secret(file) {
             TlsError::ContentsAsPath
         } else {

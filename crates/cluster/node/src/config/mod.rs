@@ -170,7 +170,7 @@ impl NodeConfig {
     /// The file can't be read, or is invalid. The error names the file, the place in it, what is
     /// wrong, and what to do.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let bytes = file_text::read_at_most(path, SETTINGS_FILE_BYTES_MAX)
+        let bytes = leasehold_host::read_at_most(path, SETTINGS_FILE_BYTES_MAX)
             .map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
         let directory = path.parent().unwrap_or(Path::new(""));
         file_text::decode(&bytes)

@@ -167,7 +167,8 @@ fn read_entitlement_file(path: &Path) -> anyhow::Result<Vec<u8>> {
          file as it was delivered. For a license of an older system, see docs/start/migration.md",
         path.display()
     );
-    let bytes = file_text::read_at_most(path, ENTITLEMENT_BYTES_MAX).with_context(unreadable)?;
+    let bytes =
+        leasehold_host::read_at_most(path, ENTITLEMENT_BYTES_MAX).with_context(unreadable)?;
     // An editor may have saved the file with a byte order mark, or in UTF-16.
     Ok(file_text::decode(&bytes).map_or(bytes, String::into_bytes))
 }

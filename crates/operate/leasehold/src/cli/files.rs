@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::builder::{PathBufValueParser, TypedValueParser};
-use leasehold_types::file_text::read_at_most;
+use leasehold_host::read_at_most;
 use leasehold_types::limits::SEALED_REPLY_BYTES_MAX;
 
 /// Reads an encrypted reply, a key set or a cluster certificate. A reply can be the largest.

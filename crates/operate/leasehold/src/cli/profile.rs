@@ -101,7 +101,8 @@ impl Profile {
 
 fn read_text(file: &Path) -> anyhow::Result<String> {
     let unreadable = || format!("{} can't be read", file.display());
-    let bytes = file_text::read_at_most(file, SETTINGS_FILE_BYTES_MAX).with_context(unreadable)?;
+    let bytes =
+        leasehold_host::read_at_most(file, SETTINGS_FILE_BYTES_MAX).with_context(unreadable)?;
     file_text::decode(&bytes).with_context(unreadable)
 }
 

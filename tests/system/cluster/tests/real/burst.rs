@@ -82,25 +82,24 @@ async fn the_statement_has_the_time_above_the_bought_units_and_no_caller_is_deni
         "{rows:?}"
     );
 
-    let months = run_admin(&mut cluster, node, &["usage", "months", "--csv", "--by-set"]).await;
     let bill = license_node.run(&["statement", "close", &month, "--dry-run", "--csv", "--by-set"]);
-    assert_eq!(billed_lines(&months), billed_lines(&bill.unwrap()));
-    for command in ["totals", "days", "months"] {
-        let csv = run_admin(&mut cluster, node, &["usage", command, "--csv"]).await;
-        assert!(csv.contains(&format!("{FEATURE},burst,burst_peak_sum,")), "{csv}");
-    }
+    assert_cluster_shows(&mut cluster, node, &bill.unwrap()).await;
 
-    let placed = run_admin(
-        &mut cluster,
-        node,
-        &["set", "place", "extra", "--limit", "0", "--reason", "budget"],
-    )
-    .await;
-    println!("{placed}");
+    let turn_off = ["set", "place", "extra", "--limit", "0", "--reason", "budget"];
+    println!("{}", run_admin(&mut cluster, node, &turn_off).await);
     wait_until("the burst set is off", TIMEOUT, async || {
         engines[0].checkout(&[(FEATURE, BOUGHT + 1)]).await.err()
     })
     .await;
+}
+
+async fn assert_cluster_shows(cluster: &mut Cluster, node: u64, bill: &str) {
+    let months = run_admin(cluster, node, &["usage", "months", "--csv", "--by-set"]).await;
+    assert_eq!(billed_lines(&months), billed_lines(bill));
+    for command in ["totals", "days", "months"] {
+        let csv = run_admin(cluster, node, &["usage", command, "--csv"]).await;
+        assert!(csv.contains(&format!("{FEATURE},burst,burst_peak_sum,")), "{csv}");
+    }
 }
 
 /// The columns that the cluster's CSV by set shares with the vendor's.
