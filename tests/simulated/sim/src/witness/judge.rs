@@ -69,10 +69,15 @@ impl Judge<'_> {
         let is_a_call_hidden =
             self.truth.has_stranded_grant(&(span_ms.start - STRANDED_GRANT_MS..span_ms.end));
         self.counts.add("minutes with a stranded grant", is_a_call_hidden.into());
+        // A crashed engine looks like one that is cut off, and whose calls run on.
+        let crash_ms = scene.disturbance_ms.start;
+        let have_calls_expired = scene.kind == SceneKind::EngineCrash
+            && overlaps(span_ms, &(crash_ms..crash_ms + MINUTE_MS));
+        let may_hide_losses = is_a_call_hidden || have_calls_expired;
         for (number, is_known, must_be_known) in [
             ("use", is_use_known, must_be_known && !is_a_call_hidden),
             (name(CallFailure::Denied), are_callers_exact, must_be_known),
-            (name(CallFailure::LostLicense), are_losses_exact, must_be_known && !is_a_call_hidden),
+            (name(CallFailure::LostLicense), are_losses_exact, must_be_known && !may_hide_losses),
         ] {
             if must_be_known && !is_known {
                 return Err(format!("marked as unknown without a cause: {number}"));
