@@ -102,6 +102,11 @@ impl GrantorFixture {
         self.deliver_catalog();
     }
 
+    pub(super) fn restart_without_record(&mut self) {
+        self.record = AutonomyRecord::default();
+        self.restart();
+    }
+
     /// Gives the grantor the newest catalog of the ledger.
     pub(super) fn deliver_catalog(&mut self) {
         self.grantor.on_catalog(self.now, self.replica.ledger.catalog());

@@ -129,11 +129,7 @@ fn units_that_arrive_late_wait_some_seconds_for_their_engine_only_if_commits_are
     }
 }
 
-/// Regression: the record named the call as gone, so no node renewed it.
-#[test]
-fn a_call_keeps_its_unlimited_unit_if_its_node_crashes_before_the_commit_of_its_hand_over() {
-    let mut fixture = home_fixture_with(vec![production_set("eastern", &[("cpa", 2)])]);
-    fixture.replica.ledger = at_claims_level(fixture.replica.ledger.clone());
+fn make_unlimited(fixture: &mut GrantorFixture) {
     let placement = Placement {
         home: Some(HomeSetting::At("east".parse().unwrap())),
         autonomy_ms: Some(UNLIMITED_AUTONOMY_MS),
@@ -143,6 +139,14 @@ fn a_call_keeps_its_unlimited_unit_if_its_node_crashes_before_the_commit_of_its_
     apply_ok(&mut fixture.replica.ledger, &place);
     fixture.deliver_catalog();
     fixture.advance(3 * AFTER_HEARTBEAT_MS);
+}
+
+/// Regression: the record named the call as gone, so no node renewed it.
+#[test]
+fn a_call_keeps_its_unlimited_unit_if_its_node_crashes_before_the_commit_of_its_hand_over() {
+    let mut fixture = home_fixture_with(vec![production_set("eastern", &[("cpa", 2)])]);
+    fixture.replica.ledger = at_claims_level(fixture.replica.ledger.clone());
+    make_unlimited(&mut fixture);
     let receipt = fixture.expect_granted(1, &[("cpa", 1)]);
     fixture.is_connected = false;
     fixture.hand_over(&receipt, 2);
@@ -151,6 +155,33 @@ fn a_call_keeps_its_unlimited_unit_if_its_node_crashes_before_the_commit_of_its_
     fixture.advance(3 * AFTER_HEARTBEAT_MS);
     let renewal = fixture.renew(&receipt, 10_000);
     assert!(matches!(fixture.answer(renewal), Some(GrantorResponse::Renewed { .. })));
+}
+
+/// A drained node empties its record before the ledger ends its lease, and may stop in between.
+#[test]
+fn a_call_that_had_moved_here_keeps_its_unlimited_unit_although_the_record_is_empty() {
+    let mut fixture = GrantorFixture::with_lease(vec![production_set("eastern", &[("cpa", 1)])]);
+    fixture.replica.ledger = at_claims_level(fixture.replica.ledger.clone());
+    let allocation = fixture.draw_at(2, FIRST_POOL, 1);
+    let epoch = newest_epoch(&fixture.replica.ledger, 2);
+    let lines = [ReceiptLine { pool: FIRST_POOL, allocation, units: 1.into() }];
+    let receipt = make_receipt(2, epoch, 1, &lines);
+    make_unlimited(&mut fixture);
+    let moved = AllocationAction::HandOver {
+        checkout: decode_receipt(&receipt).checkout,
+        to: NodeId(1),
+        lines: to_allocation_lines(&lines),
+        tag: Default::default(),
+    };
+    let operation = fixture.replica.ledger.view(NodeId(2)).operation + 1;
+    fixture.replica.ledger.apply(&operate(2, epoch, operation, &[moved]));
+
+    fixture.restart_without_record();
+    fixture.advance(3 * AFTER_HEARTBEAT_MS);
+    let renewal = fixture.renew(&receipt, 10_000);
+    fixture.advance(100);
+    let answer = fixture.answer(renewal);
+    assert!(matches!(answer, Some(GrantorResponse::Renewed { .. })), "{answer:?}");
 }
 
 /// Regression: no operation left while a renewal waited, so the node never learned where the call had gone.

@@ -197,7 +197,12 @@ impl Grantor {
             match held.bound.filter(|_| !is_known) {
                 // Its former node may have renewed the call after this process started.
                 Some(id) if in_use.is_zero() => {
-                    self.moves.supersede(ends_at, id, vec![line_of(held)])
+                    if let Some(grace) = &mut self.unlimited.inheritance.grace {
+                        grace.ends_at = grace.ends_at.max(ends_at);
+                        grace.bound.insert((id, held.allocation), line_of(held));
+                    } else {
+                        self.moves.supersede(ends_at, id, vec![line_of(held)]);
+                    }
                 }
                 Some(id) => self.schedule_merge(now, id),
                 None => {}
