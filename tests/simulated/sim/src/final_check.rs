@@ -133,6 +133,7 @@ impl SimWorld {
     /// Checks that all units are accounted for. If the cluster may still be recovering, the check
     /// is postponed, but only for a limited time.
     fn check_accounting(&mut self) {
+        let awaited_since = self.operations_awaited_since.take().unwrap_or(self.now);
         let recovered_at =
             self.plan.heal_at.max(self.grant_abandoned_at) + self.plan.recovery_time();
         if recovered_at > self.now {
@@ -168,11 +169,12 @@ impl SimWorld {
         self.check_policy_confirmed();
         // A grantor may not have the answer to its last operation yet. That is no leak, so wait for
         // it, and for the operations that begin meanwhile.
-        let started_at = *self.accounting_started_at.get_or_insert(self.now);
+        self.accounting_started_at.get_or_insert(self.now);
         let is_preallocation_in_flight = self.now < self.preallocated_at + SECOND;
         if (self.has_operation_in_flight() || is_preallocation_in_flight)
-            && started_at + 5 * SECOND > self.now
+            && awaited_since + 5 * SECOND > self.now
         {
+            self.operations_awaited_since = Some(awaited_since);
             self.schedule_final_check(self.now + 10 * MS, FinalCheckStep::CheckAccounting);
             return;
         }

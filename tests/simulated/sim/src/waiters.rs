@@ -33,6 +33,8 @@ pub(crate) struct FairnessTracker {
     surplus_since: BTreeMap<(SiteName, FeatureId), TrueTime>,
     /// By site and feature: the idle units at the last check.
     idle: BTreeMap<(SiteName, FeatureId), u64>,
+    /// By site and pool: since when the site may draw from it.
+    open_since: BTreeMap<(SiteName, PoolId), TrueTime>,
     /// When the first request in a node's queue was overtaken by a request at another node.
     overtaken_at: BTreeMap<(ProcessIndex, ResponseTicket), TrueTime>,
     /// For each process and feature: when a request was last served, and when the oldest request
@@ -57,10 +59,14 @@ impl SimWorld {
         let needed = self.needed_units();
         let ledger = &self.raft.ledger;
         let mut surplus_since = BTreeMap::new();
+        let mut open_since = BTreeMap::new();
         for site in (0..self.plan.sites).map(|index| self.entitlements.site(index)) {
             let mut free: BTreeMap<&FeatureId, u64> = BTreeMap::new();
             for (id, pool) in ledger.pools().iter().filter(|(_, pool)| pool.reserve >= 0) {
                 if ledger.sets().check_draw(&pool.spec, &site).is_ok() {
+                    let key = (site.clone(), *id);
+                    let since = self.fairness.open_since.get(&key).copied().unwrap_or(self.now);
+                    open_since.insert(key, since);
                     *free.entry(&pool.spec.feature).or_default() +=
                         idle.get(id).copied().unwrap_or(0);
                 }
@@ -75,6 +81,7 @@ impl SimWorld {
             }
         }
         self.fairness.surplus_since = surplus_since;
+        self.fairness.open_since = open_since;
     }
 
     /// Call this when an engine begins a request. It may end a surplus between two checks.
@@ -246,15 +253,18 @@ impl SimWorld {
         oldest
     }
 
-    /// Whether a new request at this node could have got these units: its site may draw them, and
-    /// no running call waits there.
+    /// Whether a new request at this node could have got these units: its site may draw them, a
+    /// heartbeat has told it so, and no running call waits there.
     fn could_serve(&self, process: ProcessIndex, pools: &[PoolId]) -> bool {
         let ledger = &self.raft.ledger;
         let state = &self.processes[process];
         let may_draw = |id: &PoolId| {
             let site = &self.machines[state.machine].site;
             let pool = ledger.pools().get(id);
-            pool.is_some_and(|pool| ledger.sets().check_draw(&pool.spec, site).is_ok())
+            let news_time = self.plan.timings.heartbeat_ms * MS + self.max_delivery_time();
+            let open_since = self.fairness.open_since.get(&(site.clone(), *id));
+            open_since.is_some_and(|since| since + news_time <= self.now)
+                && pool.is_some_and(|pool| ledger.sets().check_draw(&pool.spec, site).is_ok())
         };
         pools.iter().all(may_draw) && state.grantor.status().moves == 0
     }

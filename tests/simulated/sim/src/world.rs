@@ -110,6 +110,8 @@ pub(crate) struct SimWorld {
     pub(crate) backup_pending: Option<(u64, TrueTime)>,
     /// When the final check of all units began.
     pub(crate) accounting_started_at: Option<TrueTime>,
+    /// Since when that check waits only for the answers to operations.
+    pub(crate) operations_awaited_since: Option<TrueTime>,
     /// When the leader last allocated units that no grantor had asked for.
     pub(crate) preallocated_at: TrueTime,
     pub(crate) is_finished: bool,
@@ -204,6 +206,7 @@ impl SimWorld {
             fairness: FairnessTracker::default(),
             backup_pending: None,
             accounting_started_at: None,
+            operations_awaited_since: None,
             preallocated_at: 0,
             is_finished: false,
             last_rpc_id: 0,
