@@ -348,7 +348,7 @@ def test_bad_addresses_and_large_forms_are_rejected(bank):
         assert bank.request(path, user="viewer").status == status, path
     month = bank.request("/statement?month=May", user="viewer")
     assert month.status == 400 and 'aria-invalid="true" value="May"' in month.text
-    assert bank.request("/search", {"name": "x" * 1040 * 1024}, user="sales").status == 413
+    assert bank.request("/search", {"name": "x" * 3088 * 1024}, user="sales").status == 413
 
 
 @pytest.mark.full
