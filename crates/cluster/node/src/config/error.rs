@@ -19,6 +19,8 @@ pub enum ConfigError {
         path.display()
     )]
     Unreadable { path: PathBuf, source: io::Error },
+    #[error("{} is no configuration", path.display())]
+    TooLarge { path: PathBuf, source: io::Error },
     #[error("{} is not valid", path.display())]
     Invalid {
         path: PathBuf,

@@ -170,8 +170,15 @@ impl NodeConfig {
     /// The file can't be read, or is invalid. The error names the file, the place in it, what is
     /// wrong, and what to do.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let bytes = leasehold_host::read_at_most(path, SETTINGS_FILE_BYTES_MAX)
-            .map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
+        let bytes =
+            leasehold_host::read_at_most(path, SETTINGS_FILE_BYTES_MAX).map_err(|source| {
+                match source.kind() {
+                    std::io::ErrorKind::FileTooLarge => {
+                        ConfigError::TooLarge { path: path.to_owned(), source }
+                    }
+                    _ => ConfigError::Unreadable { path: path.to_owned(), source },
+                }
+            })?;
         let directory = path.parent().unwrap_or(Path::new(""));
         file_text::decode(&bytes)
             .map_err(InvalidConfig::from)
