@@ -130,17 +130,6 @@ fn the_end_of_an_installation_reaches_its_retired_cluster() {
 }
 
 #[test]
-fn an_order_that_travels_as_a_file_is_delivered_when_a_report_confirms_it() {
-    let vendor = VendorFixture::new();
-    let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
-    vendor.order(1);
-    for expected in ["1", "2"] {
-        cluster.exchange(&vendor);
-        assert_eq!(vendor.execute_sql("SELECT max(serial) FROM deliveries").trim(), expected);
-    }
-}
-
-#[test]
 fn usage_with_a_future_date_is_billed_at_once_and_only_once() {
     let vendor = VendorFixture::new();
     let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);

@@ -352,3 +352,21 @@ fn check_rows_by_set(year: &Year) {
         ["this month,0,0,0,,extra,8820,50,147", "earlier,0,0,0,,extra,2820,0,47"]
     );
 }
+
+#[test]
+fn burst_use_is_marked_until_a_report_confirms_an_order_that_travels_as_a_file() {
+    let mut year = Year::begin();
+    year.order_term(6, "extra", "2027-01-02", "2027-01-31");
+    year.report("Shop");
+    for day in ["2027-01-07", "2027-01-10", "2027-01-14", "2027-01-20"] {
+        year.day = date(day);
+        if day == "2027-01-10" {
+            year.run("order place 6 --reference more --units trial:cpa=+5");
+        }
+        year.burst(3);
+        year.report("Shop");
+    }
+    let statement: Value = year.run("statement close 2027-01 --dry-run --json").parse().unwrap();
+    let marked = &statement["sets"][0]["undelivered_days"];
+    assert_eq!(marked, &serde_json::json!(["2027-01-10", "2027-01-14"]), "{statement}");
+}
