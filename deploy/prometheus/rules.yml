@@ -63,9 +63,9 @@ groups:
             or max by (job) (leasehold_ready) == 0
             or leasehold_without_service_seconds > 0
             or (
-              leasehold_denials_total{reason=~"cut_off|exhausted|not_entitled|.*_ended|contact_lapsed"}
+              leasehold_denials_total{reason=~"cut_off|exhausted|not_entitled|contract_ended|maintenance_ended|contact_lapsed"}
               > leasehold_denials_total offset 30s
-              or increase(leasehold_denials_total{reason=~"cut_off|exhausted|not_entitled|.*_ended|contact_lapsed"}[5m]) > 0
+              or increase(leasehold_denials_total{reason=~"cut_off|exhausted|not_entitled|contract_ended|maintenance_ended|contact_lapsed"}[5m]) > 0
               and on (job) ALERTS{alertname="LeaseholdNoService",alertstate="firing"}
             )
             and on (job, instance) max_over_time(leasehold_server_has_leader[1m]) == 0

@@ -28,7 +28,8 @@ use crate::scripts::assert_succeeds;
 
 /// Alerts that only a defect in the product can trigger, each with the reason. `rules.test.yml`
 /// shows with synthetic metrics that they fire.
-const ONLY_BY_DEFECTS: [(&str, &str); 3] = [
+const ONLY_BY_DEFECTS: [(&str, &str); 4] = [
+    ("LeaseholdCallersUnknown", "a leader stops counting callers only because of a bug"),
     ("LeaseholdActorRestarted", "an actor fails only because of a bug"),
     (
         "LeaseholdInvariantViolated",

@@ -29,7 +29,7 @@ impl Harm {
     pub(super) fn cause(self) -> &'static str {
         match self {
             Self::NoUnits => "exhausted",
-            Self::BlockedPort => "have fallen silent",
+            Self::BlockedPort => "LeaseholdEnginesSilent",
             Self::RevokedFleet | Self::ExpiredFleet => "has expired or was revoked",
             Self::EndedContract => "no node may grant any",
             Self::NoQuorum => "no leader",
