@@ -172,11 +172,11 @@ impl NodeConfig {
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         let bytes =
             leasehold_host::read_at_most(path, SETTINGS_FILE_BYTES_MAX).map_err(|source| {
-                match source.kind() {
-                    std::io::ErrorKind::FileTooLarge => {
-                        ConfigError::TooLarge { path: path.to_owned(), source }
-                    }
-                    _ => ConfigError::Unreadable { path: path.to_owned(), source },
+                let path = path.to_owned();
+                if source.kind() == std::io::ErrorKind::FileTooLarge {
+                    ConfigError::TooLarge { path, source }
+                } else {
+                    ConfigError::Unreadable { path, source }
                 }
             })?;
         let directory = path.parent().unwrap_or(Path::new(""));
