@@ -142,7 +142,7 @@ impl NodeContext {
             .ok_or_else(|| not_executed("no leader is known: is a majority of the nodes up?"))
     }
 
-    /// Like [`NodeContext::require_leader`], for an operator's order. An order that was sent to a silent
+    /// Like `require_leader`, for an operator's order. An order that was sent to a silent
     /// machine has an unknown result and can't be retried, so another node must first answer a probe.
     ///
     /// # Errors
