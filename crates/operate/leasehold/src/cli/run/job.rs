@@ -16,14 +16,14 @@ use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, wait};
 
 use super::processes;
-use super::signals::{FORWARDED, Received, STOPS};
+use super::signals::{FORWARDED, ReceivedSignal, STOPS};
 
 pub(super) struct Job {
     command: Pid,
     /// `None` while the command runs.
     status: Option<ExitStatus>,
     /// The last request to stop.
-    stop: Option<Received>,
+    stop: Option<ReceivedSignal>,
     /// The orphans that have got that request.
     stopped_orphans: HashSet<Pid>,
     /// Children from before an `exec` of this program, such as the `tee` of a script's log.
@@ -48,7 +48,7 @@ impl Job {
         Ok(Self { command, status: None, stop: None, stopped_orphans: HashSet::new(), strangers })
     }
 
-    pub(super) fn forward(&mut self, received: Received) {
+    pub(super) fn forward(&mut self, received: ReceivedSignal) {
         if STOPS.contains(&received.signal) {
             self.stop = Some(received);
             self.stopped_orphans.clear();
@@ -81,12 +81,13 @@ impl Job {
     }
 
     pub(super) fn was_interrupted_at_terminal(&self) -> bool {
-        self.fatal_signal() == Some(Signal::INT) && self.stop().is_some_and(Received::is_ctrl_c)
+        self.fatal_signal() == Some(Signal::INT)
+            && self.stop().is_some_and(ReceivedSignal::is_ctrl_c)
     }
 
     /// The command may also have got a signal directly, or have no handler for SIGHUP.
-    fn stop(&self) -> Option<Received> {
-        self.stop.or_else(|| self.fatal_signal().map(Received::now))
+    fn stop(&self) -> Option<ReceivedSignal> {
+        self.stop.or_else(|| self.fatal_signal().map(ReceivedSignal::now))
     }
 
     fn fatal_signal(&self) -> Option<Signal> {
@@ -117,7 +118,7 @@ impl Job {
     }
 }
 
-fn stop_orphan(orphan: Pid, stop: Received) {
+fn stop_orphan(orphan: Pid, stop: ReceivedSignal) {
     // Shells make their background commands ignore SIGINT and SIGQUIT.
     if processes::ignores(orphan, stop.signal) {
         let _ = kill_process(orphan, Signal::TERM);

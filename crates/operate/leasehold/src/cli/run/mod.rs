@@ -20,7 +20,7 @@ use leasehold_client::{CheckError, CheckoutError, CheckoutOptions, Client, Guard
 use leasehold_display::reason_name;
 use leasehold_types::names::SiteName;
 use rustix::process::Signal;
-use signals::{Received, Signals};
+use signals::{ReceivedSignal, Signals};
 use tokio::signal::unix::{self, SignalKind};
 use work_pipe::WorkPipe;
 
@@ -224,7 +224,7 @@ async fn supervise(
         if std::mem::replace(&mut known_state, state) != state {
             print_notice(state.notice());
             if state == LicenseState::Evicted {
-                job.forward(Received::now(Signal::TERM));
+                job.forward(ReceivedSignal::now(Signal::TERM));
             }
         }
     }

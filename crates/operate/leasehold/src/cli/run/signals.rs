@@ -20,7 +20,7 @@ pub(super) const STOPS: [Signal; 3] = [Signal::INT, Signal::QUIT, Signal::TERM];
 pub(super) struct Signals(Vec<(Signal, unix::Signal)>);
 
 #[derive(Clone, Copy)]
-pub(super) struct Received {
+pub(super) struct ReceivedSignal {
     pub(super) signal: Signal,
     /// The terminal has sent it to each process of our group.
     pub(super) is_from_terminal: bool,
@@ -35,13 +35,13 @@ impl Signals {
         streams.collect::<io::Result<_>>().map(Self)
     }
 
-    pub(super) async fn next(&mut self) -> Received {
+    pub(super) async fn next(&mut self) -> ReceivedSignal {
         poll_fn(|context| {
             let mut streams = self.0.iter_mut();
             let signal = streams.find_map(|(signal, stream)| {
                 stream.poll_recv(context).is_ready().then_some(*signal)
             });
-            signal.map(Received::now).map_or(Poll::Pending, Poll::Ready)
+            signal.map(ReceivedSignal::now).map_or(Poll::Pending, Poll::Ready)
         })
         .await
     }
@@ -58,7 +58,7 @@ impl Signals {
     }
 }
 
-impl Received {
+impl ReceivedSignal {
     pub(super) fn now(signal: Signal) -> Self {
         let has_key = [Signal::INT, Signal::QUIT].contains(&signal);
         Self { signal, is_from_terminal: has_key && is_in_foreground() }
@@ -69,7 +69,8 @@ impl Received {
     }
 }
 
-/// Ends this process by SIGINT. A shell goes on with its script if a command exits after Ctrl-C, with any code.
+/// Lets SIGINT kill this process. After Ctrl-C, a shell stops its script only if the command died of that signal.
+/// An exit code, even 130, does not stop it.
 pub(super) fn end_by_interrupt() {
     // The kernel lets no signal end PID 1.
     if !getpid().is_init() {
