@@ -82,7 +82,7 @@ pub(crate) struct ClientTask {
     has_logged_invalid_tenant: bool,
     /// When the task took the input that it handles.
     now_ms: u64,
-    /// Empty between two inputs. It only keeps its memory.
+    /// A buffer that is used again for each input, to spare an allocation.
     notices: Vec<ClientNotice>,
 }
 

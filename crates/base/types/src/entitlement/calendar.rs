@@ -1,5 +1,5 @@
 //! The calendar of an entitlement: for each feature and day, the units in force, and the engines that may use them.
-//! It alone says what is in force, has ended or was renewed, at the vendor and in the cluster.
+//! The vendor's office and the cluster both ask it what is in force, has ended or was renewed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
