@@ -263,8 +263,9 @@ fn partition_at_autonomy_change(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(Tru
     faults
 }
 
-/// A one-way partition may hide from a node that its autonomy gets shorter. Then the node is isolated
-/// again and again for just over a lease, so that it returns with only some of its units frozen.
+/// A one-way partition may hide from a node that its autonomy gets shorter, or only that the ledger has
+/// its confirmation. Then the node is isolated again and again for just over a lease, so that it
+/// returns with only some of its units frozen.
 fn isolations_within_autonomy(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(TrueTime, SimFault)> {
     let lease = plan.timings.lease_ms * MS;
     let isolate = |lasts, is_one_way| SimFault::Isolate {
@@ -277,7 +278,9 @@ fn isolations_within_autonomy(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(TrueT
     let mut at = lease;
     if rng.chance_per_mille(500) {
         let lasts = plan.autonomy_s.unwrap_or(0) * SECOND;
-        faults.extend([(at, isolate(lasts, true)), (at + MS, SimFault::NewEntitlement)]);
+        let is_change_known = plan.is_dense && rng.chance_per_mille(600);
+        let delay = if is_change_known { rng.below(2 * plan.timings.heartbeat_ms * MS) } else { 0 };
+        faults.extend([(at + delay, isolate(lasts, true)), (at + MS, SimFault::NewEntitlement)]);
         at += lasts + lease;
     }
     while at < plan.heal_at {

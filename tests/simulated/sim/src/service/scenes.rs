@@ -1,7 +1,8 @@
 //! Scripted scenes about who gets a unit next. The cluster has a single one, which a call
-//! at node 0 uses. The first seeds play one scene each.
+//! at node 0 uses. The seed selects a scene, and when it begins between two heartbeats.
 
 use leasehold_client::state_machine::RpcItems;
+use leasehold_ledger::time::Timings;
 use leasehold_messages::ResponseTicket;
 use leasehold_types::entitlement::FeatureLine;
 use leasehold_wire::v1;
@@ -16,6 +17,8 @@ const TENANT: &str = "default";
 const LEASE_END_MS: u64 = 12_000;
 /// Enough for a request and its commits.
 const STEP_MS: u64 = 200;
+/// A prime, so that seeds reach each millisecond between two heartbeats.
+const PHASE_STEP_MS: u64 = 137;
 /// The testbed drops the response to this ticket.
 const UNKNOWN_TICKET: ResponseTicket = 0;
 
@@ -33,10 +36,10 @@ const SCENES: [ServiceScript; 7] = [
 ];
 
 pub(super) fn run(seed: u64, mutation: Option<Mutation>) -> Result<(), String> {
-    let script = usize::try_from(seed).ok().and_then(|number| SCENES.get(number));
-    let Some(script) = script else { return Ok(()) };
+    let script = SCENES[usize::try_from(seed).unwrap_or(0) % SCENES.len()];
     let set = production_set("main", vec![FeatureLine { feature: parse(FEATURE), units: 1 }]);
     let mut stage = SceneStage::new(mutation, vec![set]);
+    stage.wait(seed / SCENES.len() as u64 * PHASE_STEP_MS % Timings::default().heartbeat_ms);
     stage.begin_calls(0, TENANT, 1);
     let receipt = stage.take_receipt().ok_or("the first call was denied")?;
     script(&mut stage, receipt)

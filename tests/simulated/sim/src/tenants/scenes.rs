@@ -14,6 +14,8 @@ use super::{FIRST_TENANT_SEED, tampering};
 use crate::entitlements::{parse, production_set};
 use crate::event_counts::EventCounts;
 use crate::mutation::Mutation;
+use crate::plan::FIRST_DENSE_SEED;
+use crate::rng::SeededRng;
 use crate::testbed::stage::{FEATURE, QUEUE_KEYS_PER_CLIENT, SETTLE_MS, SceneStage};
 
 /// The beginning of each violation.
@@ -54,8 +56,13 @@ pub(crate) fn run(
     event_counts: &mut EventCounts,
 ) -> Option<String> {
     let number = usize::try_from(seed.checked_sub(FIRST_TENANT_SEED)?).ok()?;
-    // Scenes have no random faults, so each runs only once with each size.
-    let size = *[5, 2, 12].get(number / SCENES.len())?;
+    let round = number / SCENES.len();
+    // Scenes have no random faults, so the quick seeds play each only once with each of three sizes.
+    let size = if seed - FIRST_TENANT_SEED < FIRST_DENSE_SEED {
+        *[5, 2, 12].get(round)?
+    } else {
+        SeededRng::new(seed).between(2, 20)
+    };
     event_counts.count("scene played");
     let violation = SCENES[number % SCENES.len()](mutation, size).err()?;
     Some(format!("{SCENE_PREFIX}{violation}"))
