@@ -317,7 +317,7 @@ tests:
               runbook: docs/troubleshooting.md#leaseholddiskslow
               summary: east syncs its log in 17.5ms (p99)
               description: >-
-                A good disk takes below 10 ms. Heartbeats and draws wait for it. Give the data directory
+                A good disk takes below 10 ms. Units that move between nodes wait for it. Give the data directory
                 a disk of its own.
 
   - name: LeaseholdDiskTooSlow, with the warning

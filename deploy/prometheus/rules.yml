@@ -242,7 +242,7 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook: docs/troubleshooting.md#leaseholdsitedown
-          summary: "No node of site {{ $labels.member_site }} may grant licenses"
+          summary: "Site {{ $labels.member_site }} is down"
           description: >-
             All of its nodes are down, cut off or stopped. Engines are served by other sites, as far
             as the license sets allow it.
@@ -282,7 +282,7 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook: docs/troubleshooting.md#leaseholdunitswithheld
-          summary: "Node {{ $labels.member }} is isolated, and keeps {{ $value }} units"
+          summary: "Node {{ $labels.member }} is down or isolated, and keeps {{ $value }} units"
           description: >-
             It is cut off and keeps granting them, or its machine is dead. If the machine is off, `leasehold node
             fence {{ $labels.member }} --powered-off` lets others have them.
@@ -296,7 +296,7 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook: docs/troubleshooting.md#leaseholdunitsstranded
-          summary: "Node {{ $labels.member }} is away, and keeps {{ $value }} units without a time limit"
+          summary: "Node {{ $labels.member }} is down or isolated, and keeps {{ $value }} units without a time limit"
           description: >-
             Start the node, or repair the network. If its data directory will never run again, `leasehold node
             fence {{ $labels.member }} --gone` frees the units.
@@ -360,7 +360,7 @@ groups:
           runbook: docs/troubleshooting.md#leaseholdnoleader
           summary: "{{ $labels.instance }} knows no leader"
           description: >-
-            It can't reach a majority of the nodes. When its lease has ended, it grants only its own units with an
+            It can't reach a majority of the nodes. After about 10 s, it grants only its own units with an
             autonomy. Start the missing nodes, or repair the network between them.
       - alert: LeaseholdServingWithoutLeader
         expr: leasehold_isolated_set_open and on (job, instance) instance:leasehold_isolated_set_open:unlimited
@@ -419,8 +419,8 @@ groups:
             Node {{ $labels.to }} takes more than 150 ms to answer {{ $labels.instance }}, or longer than a
             heartbeat may take
           description: >-
-            Look at the network between the sites and at the CPU of both nodes. Draws and heartbeats
-            wait for it; checkouts do not.
+            Look at the network between the sites and at the CPU of both nodes. Units that move
+            between nodes wait for it. Most checkouts do not.
       - alert: LeaseholdProposalsFail
         # A leader that is replaced fails what was under way, once.
         expr: >-
@@ -429,7 +429,7 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook: docs/troubleshooting.md#leaseholdproposalsfail
-          summary: "{{ $labels.instance }} can't get its proposals committed"
+          summary: "{{ $labels.instance }} can't get its changes confirmed by the other nodes"
           description: >-
             About {{ $value | printf "%.1f" }} a second. It leads without a majority, or its disk or
             its peers are too slow.
@@ -455,7 +455,7 @@ groups:
           runbook: docs/troubleshooting.md#leaseholddiskslow
           summary: '{{ $labels.instance }} syncs its log in {{ $value | humanizeDuration }} (p99)'
           description: >-
-            A good disk takes below 10 ms. Heartbeats and draws wait for it. Give the data directory
+            A good disk takes below 10 ms. Units that move between nodes wait for it. Give the data directory
             a disk of its own.
       - alert: LeaseholdDiskTooSlow
         # An election begins when no heartbeat of the leader arrives for about 2 s.
@@ -467,7 +467,7 @@ groups:
         annotations:
           runbook: docs/troubleshooting.md#leaseholddisktooslow
           summary: '{{ $labels.instance }} syncs its log in {{ $value | humanizeDuration }} (p99)'
-          description: Elections and lost leases follow. Move the node to another disk.
+          description: Nodes will soon count as down. Move the node to another disk.
       - alert: LeaseholdDataFilesDamaged
         expr: >-
           leasehold_disk_files_lost > 0
@@ -615,7 +615,7 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook: docs/troubleshooting.md#leaseholdreplicasdiffer
-          summary: "To {{ $labels.instance }} the ledger of node {{ $labels.member }} is another one"
+          summary: "The data of node {{ $labels.member }} differs from that of {{ $labels.instance }}"
           description: >-
             A disk that lies, or a bug. The node in the minority grants nothing. Keep its data
             directory and its logs, remove the node, and let it join under a new id.

@@ -119,7 +119,7 @@ class Node:
         self.process.wait(PATIENCE_S)
 
     def kill(self):
-        if os.environ.get("LEASEHOLD_TEST_SILENT_KILLS"):
+        if os.environ.get("LEASEHOLD_TEST_SILENT_KILLS") and not self.filter:
             self.power_off()
         self.stop(signal.SIGKILL)
 

@@ -60,15 +60,16 @@ def take_picture() -> None:
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=chromium, args=["--disable-lcd-text"])
         page = browser.new_page(viewport={"width": 1440, "height": 830})
-        with running_demo("--manual", "--engines", "150") as demo:
+        with running_demo("--manual", "--engines", "300") as demo:
             demo.wait_for_console()
             demo.sign_in(page)
             expect(page.locator("#health.good")).to_be_visible()
-            expect(page.locator("#live")).to_contain_text(re.compile(r"Running checkouts\s*1\d\d"))
-            demo.command("kill east")
+            expect(page.locator("#live")).to_contain_text(re.compile(r"Checkouts granted\s*[6-9]\d\d"))
+            demo.command("kill central")
             expect(page.locator(".map .flow").first).to_be_attached()
             expect(page.locator(".incident .timeline").first).to_contain_text("activated")
             expect(page.locator("#live")).not_to_contain_text("becomes active")
+            expect(page.locator(".map")).to_contain_text(re.compile(r"active for central\s*[1-9]"))
             page.screenshot(path=PICTURE)
             demo.command("status")
     print(f"{PICTURE.relative_to(ROOT)}: {PICTURE.stat().st_size // 1024} KiB")

@@ -146,6 +146,11 @@ fn describe_reason(denial: &Denial) -> &'static str {
     match denial.reason {
         Reason::Unspecified => "the node gave a reason that this SDK does not know",
         Reason::Exhausted if denial.is_use_unknown() => "no unit is free here",
+        Reason::Exhausted
+            if denial.units_in_use.saturating_add(denial.units_frozen) < denial.units_entitled =>
+        {
+            "too few units are free"
+        }
         Reason::Exhausted => "no unit is free",
         Reason::NoEntitlement => "the cluster has no entitlement: install one",
         // `NotEntitled` has three causes, which the other fields of the denial tell apart.

@@ -9,22 +9,19 @@
 //! The dashboard is only a client of the admin API, like the command line, and has no rights of its
 //! own. It sends each request with the name and role of the signed-in person.
 //!
-//! Pages are data, which [`leasehold_pages`] turns into HTML.
+//! [`leasehold_health`] judges the cluster. Pages are data, which [`leasehold_pages`] turns into HTML.
 
 mod api;
 mod authentication;
-mod callers;
 mod changes;
-mod concerns;
 mod cookies;
-mod incidents;
 mod live;
 mod map;
-mod node_names;
 mod overview;
 mod pages;
 mod server;
 mod sign_in;
+mod timeline;
 mod view;
 
 use std::sync::Arc;

@@ -16,6 +16,7 @@ use axum::http::request::Parts;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{Html, IntoResponse};
 use futures::stream::{self, StreamExt};
+use leasehold_health::ClusterOverview;
 use leasehold_pages::assets::{self, Asset};
 use leasehold_pages::{LiveFragment, LiveUpdates, PageQuery, build_url};
 use leasehold_sessions::SessionStore;
@@ -23,7 +24,7 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep};
 
 use crate::authentication::SignedInUser;
-use crate::overview::ClusterOverview;
+use crate::overview;
 use crate::pages::{self, PageContext};
 use crate::server::{DashboardServer, HandlerResult, parse_query};
 
@@ -168,7 +169,7 @@ async fn render(
         let mut cached = server.streams.cached_overview.lock().await;
         if cached.as_ref().is_none_or(|overview| overview.fetched_at.elapsed() >= REFRESH_INTERVAL)
         {
-            *cached = ClusterOverview::fetch(&user.api).await.ok().map(Arc::new);
+            *cached = overview::fetch(&user.api).await.ok().map(Arc::new);
         }
         cached.clone()?
     };
@@ -176,7 +177,8 @@ async fn render(
     let started_at = Instant::now();
     let context = PageContext::new(&server.backend, user, query, overview);
     let page = pages::render(&context).await?;
-    let html =
-        LiveFragment { headline: Some(context.overview.headline()), page: &page }.render().ok()?;
+    let html = LiveFragment { headline: Some(overview::headline(&context.overview)), page: &page }
+        .render()
+        .ok()?;
     Some((html, started_at.elapsed()))
 }

@@ -27,7 +27,7 @@ use crate::authentication::SignedInUser;
 use crate::changes::{self, OperatorActionOutcome};
 use crate::cookies::CookieKind;
 use crate::live::{self, PageStreams};
-use crate::overview::ClusterOverview;
+use crate::overview;
 use crate::pages::{self, MENU, PageContext};
 use crate::view::result_section;
 use crate::{DashboardBackend, sign_in};
@@ -237,7 +237,7 @@ impl DashboardServer {
         user: &SignedInUser,
         query: PageQuery,
     ) -> Result<PageContext, RejectionResponse> {
-        let overview = ClusterOverview::fetch(&user.api).await;
+        let overview = overview::fetch(&user.api).await;
         let overview =
             overview.map_err(|status| RejectionResponse::unavailable(status.message()))?;
         Ok(PageContext::new(&self.backend, user, query, Arc::new(overview)))
@@ -283,7 +283,7 @@ impl DashboardServer {
             product: PRODUCT,
             label: label.as_deref(),
             is_wall: context.query.text("wall") == "1",
-            live: LiveFragment { headline: Some(context.overview.headline()), page },
+            live: LiveFragment { headline: Some(overview::headline(&context.overview)), page },
             stream,
             frame: Some(frame),
         };

@@ -1,8 +1,8 @@
 //! Describes what happened to callers: running calls that lost their license, callers who went
 //! without one, and outages (times in which no node could grant a license).
 //!
-//! A count that is not exact is what the nodes have seen, and the true number may differ. It is
-//! shown as `4?`. An inexact 0 is shown as `?`, because a reader takes any 0 for "none".
+//! A count that is not exact is what the nodes have seen, and the true number may differ. Commands
+//! show it as `4?`. An inexact 0 is shown as `?`, because a reader takes any 0 for "none".
 
 use leasehold_wire::v1::{self, CallCount, CallerCondition, DeniedCaller, PolicyRule, Reason};
 

@@ -126,6 +126,28 @@ pub fn format_list(names: impl IntoIterator<Item = impl ToString>) -> String {
     }
 }
 
+/// Breaks a text into lines of at most `width` characters, which begin with `first` and then `rest`.
+/// A word, or a command in backticks, is never broken, so that it can be copied.
+#[must_use]
+pub fn wrap(text: &str, width: usize, first: &str, rest: &str) -> String {
+    let mut is_command = false;
+    let words = text.split(|character| {
+        is_command ^= character == '`';
+        character == ' ' && !is_command
+    });
+    let mut lines: Vec<String> = Vec::new();
+    for word in words.filter(|word| !word.is_empty()) {
+        match lines.last_mut() {
+            Some(line) if line.chars().count() + word.chars().count() < width => {
+                *line += &format!(" {word}")
+            }
+            Some(_) => lines.push(format!("{rest}{word}")),
+            None => lines.push(format!("{first}{word}")),
+        }
+    }
+    lines.into_iter().map(|line| line + "\n").collect()
+}
+
 /// A protobuf enum value in lower case and without its prefix, such as `on standby` for
 /// `STATE_ON_STANDBY`.
 #[must_use]

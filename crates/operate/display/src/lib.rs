@@ -3,13 +3,14 @@
 //!
 //! A `*_name` function returns the value that the command line prints in JSON, and mostly in its
 //! tables too. Scripts match on these names, so they must not change. A `*_label` function returns
-//! the text that the dashboard shows, which may be clearer: the name `alone` has the label
-//! `isolated`. Keep the two functions of a pair together, so that a new value is added to both.
+//! the text that people see, which may be clearer: the name `ended` has the label
+//! `down`. Keep the two functions of a pair together, so that a new value is added to both.
 
 mod audit;
 mod callers;
 mod denials;
 mod diagnostics;
+mod events;
 mod format;
 mod isolation;
 mod states;
@@ -32,15 +33,16 @@ pub use denials::{
     policy_rule_name, reason_name,
 };
 pub use diagnostics::{diagnostic_result_name, diagnostic_step_label, diagnostic_step_name};
+pub use events::describe_event;
 pub use format::{
     configured_time_zone, format_count, format_distinct_minute, format_duration, format_enum_name,
     format_list, format_local_minute, format_local_time, format_rough_duration, format_tenths,
-    format_time, format_timestamp, format_us_as_ms, ms_since, parse_duration_ms, to_sentence,
+    format_time, format_timestamp, format_us_as_ms, ms_since, parse_duration_ms, to_sentence, wrap,
 };
 pub use isolation::{UNLIMITED_AUTONOMY_MS, describe_isolated_service, describe_isolation_limits};
 pub use states::{
-    SiteState, contact_state_label, contact_state_name, describe_burst_limit, lease_state_label,
-    lease_state_name, node_role_label, node_role_name, outside_term_name, recovery_advice,
+    SiteState, contact_state_label, contact_state_name, describe_burst_limit, lease_state_name,
+    node_role_label, node_role_name, node_state_label, outside_term_name, recovery_advice,
     set_kind_label, set_kind_name, set_state_label, set_state_name,
 };
-pub use table::{new_table, new_tenant_table, render_table};
+pub use table::{hide_column, new_table, new_tenant_table, render_table, render_table_within};

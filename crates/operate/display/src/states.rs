@@ -27,18 +27,29 @@ pub fn lease_state_name(lease: LeaseState) -> &'static str {
     }
 }
 
-/// The state of a node's lease on the dashboard. It says `isolated`, as the documentation does.
+/// A node is up or down, whatever its lease does. Without a leader, no lease is renewed, so only
+/// whether a node answers counts.
 #[must_use]
-pub fn lease_state_label(lease: LeaseState) -> &'static str {
-    match lease {
-        LeaseState::Alone => "isolated",
-        LeaseState::Unspecified => "none",
-        LeaseState::None
-        | LeaseState::Live
-        | LeaseState::Ended
-        | LeaseState::Removed
-        | LeaseState::Fenced
-        | LeaseState::Silent => lease_state_name(lease),
+pub fn node_state_label(
+    node: &v1::NodeStatus,
+    leaderless: Option<&v1::Leaderless>,
+) -> &'static str {
+    let answers = leaderless.map(|leaderless| {
+        let voter = leaderless.voters.iter().find(|voter| voter.node_id == node.node_id);
+        voter.map(|voter| voter.answers)
+    });
+    match (node.lease(), answers) {
+        (LeaseState::Removed, _) => "removed",
+        (LeaseState::Fenced, _) => "fenced",
+        (_, Some(None)) => "not known",
+        (_, Some(Some(true))) | (LeaseState::Live, None) => "up",
+        (_, Some(Some(false))) | (LeaseState::Alone, None) => "down or isolated",
+        (LeaseState::None | LeaseState::Ended, None) if node.is_up => "starting",
+        (LeaseState::Silent, None) if node.is_up => "up",
+        (
+            LeaseState::Silent | LeaseState::Ended | LeaseState::None | LeaseState::Unspecified,
+            None,
+        ) => "down",
     }
 }
 
@@ -88,10 +99,14 @@ impl SiteState {
         }
     }
 
-    /// The same word on the command line and on the dashboard.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.into()
+    }
+
+    #[must_use]
+    pub fn label(self) -> &'static str {
+        if self == Self::Silent { Self::Down.name() } else { self.name() }
     }
 }
 

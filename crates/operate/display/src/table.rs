@@ -1,6 +1,6 @@
 //! Plain-text tables for a terminal, built with `comfy_table`.
 
-use comfy_table::{CellAlignment, Table, presets};
+use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, Table, presets};
 
 /// Makes a table without ruled lines. Two spaces separate the columns, which suits both `awk` and
 /// people. `right_aligned` lists the headers of the columns that are aligned to the right.
@@ -38,9 +38,24 @@ pub fn new_tenant_table<'a, const COLUMNS: usize>(
     table
 }
 
+/// Leaves out the column at `index`, which counts from 0.
+pub fn hide_column(table: &mut Table, index: usize) {
+    if let Some(column) = table.column_mut(index) {
+        column.set_constraint(ColumnConstraint::Hidden);
+    }
+}
+
 /// Returns the table as text. No line has trailing spaces.
 #[must_use]
 pub fn render_table(table: &Table) -> String {
     let text = table.to_string();
     text.lines().map(|line| line.trim_end().to_owned() + "\n").collect()
+}
+
+/// Like [`render_table`], but wraps the text of cells if the table is wider than `width`.
+#[must_use]
+pub fn render_table_within(mut table: Table, width: usize) -> String {
+    table.set_content_arrangement(ContentArrangement::Dynamic);
+    table.set_width(u16::try_from(width).unwrap_or(u16::MAX));
+    render_table(&table)
 }

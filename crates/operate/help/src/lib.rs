@@ -4,8 +4,9 @@ pub mod reference;
 
 use std::fmt::Write;
 
-use clap::Command;
 use clap::builder::StyledStr;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{ArgMatches, Command};
 
 const MAX_WIDTH: usize = 100;
 
@@ -20,6 +21,20 @@ impl CommandGroup {
     fn commands<'a>(&self, program: &'a Command) -> impl Iterator<Item = &'a Command> {
         self.names.iter().filter_map(|name| program.find_subcommand(name))
     }
+}
+
+/// Parses the command line, or exits. If it has `foreign_option`, which only our other program knows, the
+/// error has the tip.
+#[must_use]
+pub fn parse_with_tip(program: Command, foreign_option: &str, tip: &'static str) -> ArgMatches {
+    program.try_get_matches().unwrap_or_else(|mut error| {
+        let argument = error.get(ContextKind::InvalidArg).map(ToString::to_string);
+        if error.kind() == ErrorKind::UnknownArgument && argument.as_deref() == Some(foreign_option)
+        {
+            error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+        }
+        error.exit()
+    })
 }
 
 /// Replaces the list of commands in the program's help by one list for each group.

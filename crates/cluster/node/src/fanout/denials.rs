@@ -20,6 +20,9 @@ use crate::services::licensing::{wire_reason, wire_rule};
 /// until there is a leader.
 const MAX_UNDECIDED_MS: u64 = 2 * WAIT_MS_MAX;
 
+/// A caller whom another node served within this time has noticed no denial.
+const MAX_REFERRAL_MS: u64 = 1_000;
+
 /// The last calls that this node knows of. An older node can't join the lists, and gets only the
 /// callers that this node saw first. `None`: the grantor is too busy.
 pub(crate) async fn local_response(
@@ -106,8 +109,16 @@ fn join_by_call(rows: impl Iterator<Item = v1::DeniedCheckout>) -> Vec<v1::Denie
 }
 
 fn keep_newest(rows: &mut Vec<v1::DeniedCheckout>, request: &v1::ListDenialsRequest) {
+    rows.retain(|row| !was_referred(row));
     rows.sort_by_key(|row| row.unix_ms);
     rows.drain(..rows.len().saturating_sub(effective_limit(request.limit)));
+}
+
+/// A standby site sends every caller to the production site. Such rows would push all others off the list.
+fn was_referred(row: &v1::DeniedCheckout) -> bool {
+    row.reason() == v1::Reason::NotReady
+        && row.caller() == DeniedCaller::GotItLater
+        && row.got_it_after_ms <= MAX_REFERRAL_MS
 }
 
 fn wire_call(call: &CallRecord, tenant: String, undecided_from_ms: i64) -> v1::DeniedCheckout {
@@ -149,6 +160,19 @@ fn wire_call(call: &CallRecord, tenant: String, undecided_from_ms: i64) -> v1::D
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn referrals_push_no_denial_off_the_list() {
+        let row = |unix_ms, reason: v1::Reason| v1::DeniedCheckout {
+            unix_ms,
+            reason: reason.into(),
+            caller: DeniedCaller::GotItLater.into(),
+            ..Default::default()
+        };
+        let mut rows = vec![row(1, v1::Reason::Exhausted), row(2, v1::Reason::NotReady)];
+        keep_newest(&mut rows, &v1::ListDenialsRequest { limit: 1, ..Default::default() });
+        assert_eq!(rows, [row(1, v1::Reason::Exhausted)]);
+    }
 
     #[test]
     fn a_caller_that_several_nodes_denied_has_one_row() {

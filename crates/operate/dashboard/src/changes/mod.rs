@@ -9,12 +9,12 @@ pub(crate) mod preview;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use leasehold_health::ClusterOverview;
 use leasehold_pages::{PageQuery, build_url};
 use leasehold_wire::v1;
 use tonic::Status;
 
 use crate::api::InProcessApi;
-use crate::overview::ClusterOverview;
 use crate::pages::PageContext;
 
 /// A change to the cluster or to this node. [`OperatorAction::form_fields`] encodes it for a URL or

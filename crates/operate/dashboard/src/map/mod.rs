@@ -4,19 +4,18 @@
 //! Each figure is from the present status. The picture remembers nothing, so all nodes draw the same
 //! one. Without a leader, it shows only which voters answer this node.
 
-mod flows;
 mod resilience;
 
 use std::cmp::Reverse;
 
-pub(crate) use flows::CheckoutFlows;
-use leasehold_display::{SiteState, format_list, format_rough_duration, lease_state_label};
+use leasehold_display::{SiteState, format_list, format_rough_duration};
+use leasehold_health::{CheckoutFlows, ClusterOverview};
 use leasehold_pages::Tone;
 use leasehold_pages::map::{ClusterMap, Flow, MapNode, MapSet, MapSite};
 use leasehold_wire::v1::{self, LeaseState, SetState};
 
-use crate::overview::ClusterOverview;
 use crate::pages::node_url;
+use crate::view::node_state;
 
 /// Four rows of sites fill the screen. With more sites, those in trouble are drawn.
 const MAX_SITES: usize = 20;
@@ -58,16 +57,18 @@ fn draw_site(
     let nodes: Vec<MapNode> = members().map(|node| draw_node(overview, node)).collect();
     let name = site.name.clone();
     if overview.leaderless.is_some() {
-        return MapSite { name, state: "not known".to_owned(), nodes, ..MapSite::default() };
+        let best = nodes.iter().min_by_key(|node| (node.tone != Tone::Good, node.tone));
+        let (tone, state) = best.map_or((Tone::Plain, "not known"), |node| (node.tone, node.state));
+        return MapSite { name, tone, state: state.to_owned(), nodes, ..MapSite::default() };
     }
     let state = SiteState::from_status(site);
     let (tone, state) = match state {
         SiteState::Up if site.live_nodes < site.nodes => {
-            (Tone::Warn, format!("{} of {} live", site.live_nodes, site.nodes))
+            (Tone::Warn, format!("{} of {} up", site.live_nodes, site.nodes))
         }
-        SiteState::Up => (Tone::Good, state.name().to_owned()),
-        SiteState::Silent | SiteState::Drained => (Tone::Warn, state.name().to_owned()),
-        SiteState::Down => (Tone::Bad, state.name().to_owned()),
+        SiteState::Up => (Tone::Good, state.label().to_owned()),
+        SiteState::Drained => (Tone::Warn, state.label().to_owned()),
+        SiteState::Silent | SiteState::Down => (Tone::Bad, state.label().to_owned()),
     };
     // If a live node has not reported, the sum is not known.
     let live = members().filter(|node| node.lease() == LeaseState::Live);
@@ -80,32 +81,16 @@ fn draw_site(
 }
 
 fn draw_node(overview: &ClusterOverview, node: &v1::NodeStatus) -> MapNode {
-    let lease = node.lease();
-    let (tone, state) = if let Some(leaderless) = &overview.leaderless {
-        match leaderless.voters.iter().find(|voter| voter.node_id == node.node_id) {
-            Some(voter) if voter.answers => (Tone::Plain, "answers"),
-            Some(_) => (Tone::Bad, "no answer"),
-            None => (Tone::Plain, "not known"),
-        }
-    } else {
-        match lease {
-            LeaseState::Live => (Tone::Good, lease_state_label(lease)),
-            LeaseState::Silent | LeaseState::Alone | LeaseState::Fenced => {
-                (Tone::Warn, lease_state_label(lease))
-            }
-            LeaseState::Ended
-            | LeaseState::None
-            | LeaseState::Removed
-            | LeaseState::Unspecified => (Tone::Bad, "no lease"),
-        }
-    };
+    let (tone, state) = node_state(overview, node);
     MapNode {
         name: node.name.clone(),
         href: node_url(node.node_id),
         tone,
         state,
         is_leader: overview.status.leader == Some(node.node_id),
-        checkouts: node.checkouts.filter(|_| tone == Tone::Good),
+        checkouts: overview
+            .running_calls(node)
+            .filter(|_| tone == Tone::Good && overview.leaderless.is_none()),
         units_in_use: node.units_in_use.unwrap_or(0),
     }
 }

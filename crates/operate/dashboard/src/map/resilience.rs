@@ -2,19 +2,23 @@
 //! some node has a lease. Whether the units would suffice is a matter for the page "License sets".
 
 use leasehold_display::{format_count, format_list};
+use leasehold_health::ClusterOverview;
 use leasehold_pages::Tone;
 use leasehold_pages::map::Resilience;
 use leasehold_wire::v1::{self, LeaseState, NodeRole};
 
-use crate::overview::ClusterOverview;
+use crate::view::concern::tone;
 
 pub(super) fn assess(overview: &ClusterOverview) -> Resilience {
     if let Some(v1::Leaderless { voters, needed, .. }) = &overview.leaderless {
         let answering = voters.iter().filter(|voter| voter.answers).count();
         return Resilience {
-            tone: overview.leaderless_tone(),
+            tone: tone(overview.leaderless_severity()),
             verdict: "No leader".to_owned(),
-            detail: format!("{answering} of {} voters answer, {needed} needed.", voters.len()),
+            detail: format!(
+                "{answering} of {} voting nodes answer, {needed} needed.",
+                voters.len()
+            ),
         };
     }
     let is_voter =
@@ -29,7 +33,8 @@ pub(super) fn assess(overview: &ClusterOverview) -> Resilience {
         Some(spare_votes.min(leases.checked_sub(1)?))
     };
     let up = overview.nodes().filter(is_voter).filter(|node| node.is_up).count();
-    let detail = format!("{up} of {} up, {quorum} needed.", format_count(voters as u64, "voter"));
+    let detail =
+        format!("{up} of {} up, {quorum} needed.", format_count(voters as u64, "voting node"));
     if is_each_site_autonomous(overview) {
         let detail = format!("{detail} Each site has units that it grants without a quorum.");
         return Resilience {
@@ -88,15 +93,15 @@ mod tests {
     #[test]
     fn the_cluster_survives_while_it_has_a_quorum_and_a_lease() {
         for (nodes, verdict, detail) in [
-            ("a", "single node", "1 of 1 voter up, 1 needed."),
+            ("a", "single node", "1 of 1 voting node up, 1 needed."),
             ("a b", "no more", "2 needed."),
             ("a b c", "1 more", "Any one site may fail."),
             ("a a b", "1 more", "can't lose all of a."),
-            ("a b c!", "no more", "2 of 3 voters up, 2 needed."),
+            ("a b c!", "no more", "2 of 3 voting nodes up, 2 needed."),
             ("a a b b c", "2 more", "Any one site may fail."),
             ("a a b b c!", "1 more", "can't lose all of a, b."),
             ("a b c#", "1 more", "Any one site may fail."),
-            ("a b# c#", "no more", "3 of 3 voters up, 2 needed."),
+            ("a b# c#", "no more", "3 of 3 voting nodes up, 2 needed."),
         ] {
             let found = assess(&cluster(nodes));
             assert!(found.verdict.contains(verdict), "{nodes}: {found:?}");

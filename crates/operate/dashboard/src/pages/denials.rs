@@ -12,7 +12,7 @@ use leasehold_wire::v1::{self, DeniedCaller};
 use tonic::Status;
 
 use super::tenants::with_tenant_column;
-use super::{JUST_FETCHED_TEXT, PageContext, inexact_count_note, or_dash};
+use super::{JUST_FETCHED_TEXT, PageContext, or_dash};
 use crate::view::{calls_cell, failure_block, result_section};
 
 /// Each node returns up to this many denials, so a higher limit is expensive in a large cluster.
@@ -145,7 +145,7 @@ async fn list_sections(context: &PageContext) -> Result<Vec<Section>, Status> {
         response.lost_calls.iter().rev().partition(|call| is_lost_call(call));
     let rows = response.denials.iter().rev().map(|denied| denial_row(context, denied));
     let headers =
-        ["Time", "Client", "Address", "Wanted", "Reason", "#In use then", "Node", "The caller"];
+        ["Time", "Client", "~Address", "~Wanted", "Reason", "~#In use then", "~Node", "The caller"];
     let tenants = response.denials.iter().rev().map(|denied| &denied.tenant);
     let denials = with_tenant_column(Table::new("denials", &headers, rows), 2, tenants)
         .with_empty_text("The nodes know of no such denial since they started.")
@@ -175,7 +175,7 @@ fn calls_table(
         let [time, client, address, held, reason, _, node, _] = denial_row(context, call);
         [time, client, address, held, reason.with_tone(tone), node]
     });
-    let headers = ["Time", "Client", "Address", "Held", "Reason", "Node"];
+    let headers = ["Time", "Client", "~Address", "Held", "Reason", "~Node"];
     let tenants = calls.iter().map(|call| &call.tenant);
     let table = with_tenant_column(Table::new(id, &headers, rows), 2, tenants)
         .with_empty_text("The nodes know of no such call since they started.");
@@ -200,7 +200,6 @@ fn total_blocks(totals: DenialTotals) -> Vec<Block> {
         }
     }
     let mut blocks = vec![Block::Facts(facts)];
-    blocks.extend(inexact_count_note([totals.lost_calls, totals.went_without]));
     if totals.is_cut {
         let note = "Older rows may be missing. The page Usage has totals for longer times.";
         blocks.push(Block::Note(note.to_owned()));
@@ -212,12 +211,12 @@ fn denial_row(context: &PageContext, denied: &v1::DeniedCheckout) -> [Cell; 8] {
     let requested = denied.wanted.iter().map(|item| format!("{} {}", item.units, item.feature));
     let in_use = format!("{} of {}", denied.units_in_use, denied.units_entitled);
     let outcome = describe_denied_caller(denied.caller(), Some(denied.got_it_after_ms));
-    let outcome = if denied.caller() != DeniedCaller::WentWithout {
-        Cell::from(outcome)
-    } else if is_intended_denial(denied) {
+    let outcome = if is_intended_denial(denied) && denied.caller() != DeniedCaller::GotItLater {
         Cell::from("denied by policy")
-    } else {
+    } else if denied.caller() == DeniedCaller::WentWithout {
         Cell::from(outcome).with_tone(Tone::Bad)
+    } else {
+        Cell::from(outcome)
     };
     [
         context.time_cell(denied.unix_ms),

@@ -1,19 +1,18 @@
-//! The page "Engines". Speech engines are the cluster's clients. The page lists the engine
-//! processes that hold license units, as `leasehold who --by engine` does, and the connections that
-//! nodes recently rejected.
+//! The page "Engines". Speech engines are the cluster's clients. The page has a row for each
+//! client that holds license units, on request its processes, and the connections that nodes recently
+//! rejected.
 
 use leasehold_display::{
-    CALL_AGE_NOTE, UNLISTED_CALLS_NOTE, format_engine_instance, format_rough_duration, ms_since,
-    to_sentence,
+    CALL_AGE_NOTE, format_engine_instance, format_rough_duration, ms_since, to_sentence,
 };
-use leasehold_pages::{Block, Cell, FormField, Input, Page, ROWS_PER_PAGE, Section, Table, Tone};
+use leasehold_health::rejection_advice;
+use leasehold_pages::{Block, Cell, FormField, Input, Page, ROWS_PER_PAGE, Section, Table};
 use leasehold_wire::v1;
 use tonic::Status;
 
 use super::tenants::with_tenant_column;
-use super::{JUST_FETCHED_TEXT, PageContext, feature_cell, or_dash};
-use crate::concerns::rejection_advice;
-use crate::view::failure_block;
+use super::{JUST_FETCHED_TEXT, PageContext, clients, feature_cell, or_dash};
+use crate::view::{failure_block, result_section};
 
 pub(super) async fn page(context: &PageContext) -> Page {
     let text = |name| context.query.text(name);
@@ -38,22 +37,23 @@ pub(super) async fn page(context: &PageContext) -> Page {
         ..v1::ListHoldersRequest::default()
     };
     let mut blocks = vec![context.query_form(fields, "Show")];
-    match fetch_holders(context, request).await {
-        Ok((response, holder_blocks)) => {
-            blocks.extend(context.silent_nodes_notice(&response.silent_nodes));
-            if response.may_lack_calls {
-                blocks.push(Block::notice(Tone::Warn, to_sentence(UNLISTED_CALLS_NOTE)));
-            }
-            blocks.extend(holder_blocks);
-            blocks.push(Block::command("who --by engine"));
-        }
-        Err(status) => blocks.push(failure_block(&status)),
+    blocks.extend(
+        clients::blocks(context, request.clone())
+            .await
+            .unwrap_or_else(|status| vec![failure_block(&status)]),
+    );
+    let mut sections = vec![Section::new("Who holds licenses", blocks).with_age(JUST_FETCHED_TEXT)];
+    if ["client", "processes", "holders.page"].iter().any(|name| !text(name).is_empty()) {
+        let processes = fetch_holders(context, request).await;
+        let blocks = processes.map(|(_, blocks)| {
+            blocks.into_iter().chain([Block::command("who --by engine")]).collect()
+        });
+        sections.push(result_section("Processes", blocks));
     }
-    let sections = [
-        Section::new("Who holds licenses", blocks).with_age(JUST_FETCHED_TEXT),
+    sections.push(
         Section::new("Rejected connections", [rejections_table(context)])
             .with_age("A row stays for a minute after the last attempt."),
-    ];
+    );
     Page::new("Engines", sections)
 }
 
@@ -94,14 +94,14 @@ pub(super) async fn fetch_holders(
     let headers = [
         "Client",
         "Address",
-        "SDK",
-        "Process",
+        "~SDK",
+        "~Process",
         "Feature",
-        "Site",
-        "Node",
+        "~Site",
+        "~Node",
         "#Units",
-        "#Checkouts",
-        "#Oldest call",
+        "~#Checkouts",
+        "~#Oldest call",
     ];
     let total_rows = usize::try_from(response.count).unwrap_or(usize::MAX);
     let table =

@@ -1,7 +1,9 @@
 //! The page "Events and audit": the cluster's event log, and the audit trail of who changed the
 //! cluster or tried to. The commands `leasehold events` and `leasehold audit` show the same.
 
-use leasehold_display::{audit_user_label, describe_audit_action, describe_audit_result};
+use leasehold_display::{
+    audit_user_label, describe_audit_action, describe_audit_result, describe_event,
+};
 use leasehold_pages::{Block, Cell, Page, Table, Tone};
 use leasehold_wire::v1::{self, AuditResult};
 use tonic::Status;
@@ -26,16 +28,51 @@ pub(super) fn events_table<'a>(
     events: impl Iterator<Item = &'a v1::Event>,
 ) -> Block {
     let rows = events.map(|event| {
-        [
-            context.time_cell(event.unix_ms),
-            Cell::prose(context.sentence(&event.text)),
-            Cell::prose(format!("`{}`", event.kind)),
-            or_dash(&event.by),
-            or_dash(&event.reason),
-        ]
+        let what = Cell::prose(context.sentence(&describe_event(event)))
+            .with_tone(event_tone(&event.kind));
+        let what = match (event.by.as_str(), event.reason.as_str()) {
+            ("", _) => what,
+            (by, "") => what.with_detail(format!("by {by}")),
+            (by, reason) => what.with_detail(format!("by {by}: {reason}")),
+        };
+        [context.time_cell(event.unix_ms), what, Cell::prose(format!("`{}`", event.kind))]
     });
-    let table = Table::new("events", &["Time", "What happened", "Kind", "By", "Reason"], rows);
+    let table = Table::new("events", &["Time", "What happened", "~Kind"], rows);
     Block::Table(table.apply_query(&context.query))
+}
+
+/// Bad: callers may have suffered, or units are at risk. Warn: an operator should look.
+fn event_tone(kind: &str) -> Tone {
+    match kind {
+        "cluster.leaderless"
+        | "cluster.split-brain"
+        | "contact.lapsed"
+        | "lease.ended"
+        | "log.skipped"
+        | "node.contested"
+        | "outage.ended"
+        | "site.down"
+        | "cloud.fork"
+        | "cloud.retired"
+        | "usage.full" => Tone::Bad,
+        "cloud.code-refused"
+        | "cloud.refused"
+        | "cluster.recovered"
+        | "contact.overdue"
+        | "eviction.ordered"
+        | "node.alone"
+        | "node.clock-wrong"
+        | "node.fenced"
+        | "override.lasts"
+        | "set.activated"
+        | "set.closed"
+        | "set.ends"
+        | "site.drain-suspended"
+        | "site.drained"
+        | "usage.dropped"
+        | "usage.journal" => Tone::Warn,
+        _ => Tone::Plain,
+    }
 }
 
 async fn audit_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
@@ -60,7 +97,7 @@ async fn audit_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
             Cell::prose(describe_audit_result(entry)).with_tone(tone),
         ]
     });
-    let headers = ["Time", "Who", "Action", "Reason", "Result"];
+    let headers = ["Time", "Who", "Action", "~Reason", "Result"];
     let table = Table::new("entries", &headers, rows).apply_query(&context.query);
     let blocks = [Block::Table(table), Block::command("audit --limit 1000")];
     Ok(context.silent_nodes_notice(&response.silent_nodes).into_iter().chain(blocks).collect())

@@ -11,14 +11,14 @@ use std::cmp::Reverse;
 use leasehold_display::{
     format_rough_duration, history_lost_calls, history_went_without, ms_since,
 };
+use leasehold_health::FeatureAvailability;
 use leasehold_pages::{Block, Button, Cell, Page, Section, Table, Tone, build_url};
 use leasehold_wire::v1::{self, HistoryDetail};
 use tonic::Status;
 
 use super::history::{DAY_S, FeatureHistory, Period};
-use super::{JUST_FETCHED_TEXT, PageContext, engines, feature_cell, inexact_count_note, sets};
+use super::{JUST_FETCHED_TEXT, PageContext, engines, feature_cell, sets};
 use crate::changes::OperatorAction;
-use crate::overview::FeatureAvailability;
 use crate::view::chart::sparkline;
 use crate::view::{calls_cell, result_section, seconds_cell};
 
@@ -33,15 +33,8 @@ pub(super) async fn list_page(context: &PageContext) -> Page {
     )
 }
 
-/// The `count` features with the highest utilization.
-pub(super) async fn most_utilized_table(context: &PageContext, count: usize) -> Block {
-    let mut table = empty_table();
-    table.rows.extend(by_utilization(context).iter().take(count).map(feature_row));
-    with_last_day_peaks(context, table).await
-}
-
 /// All features, the highest utilization first.
-fn by_utilization(context: &PageContext) -> Vec<(&String, &FeatureAvailability)> {
+pub(super) fn by_utilization(context: &PageContext) -> Vec<(&String, &FeatureAvailability)> {
     let mut features = Vec::from_iter(&context.overview.features);
     features.sort_by_cached_key(|(_, availability)| Reverse(availability.utilization_per_mille()));
     features
@@ -54,8 +47,7 @@ fn feature_row((name, availability): &(&String, &FeatureAvailability)) -> Vec<Ce
         availability.entitled.into(),
         availability.in_use.into(),
         free_cell(availability),
-        Cell::from(availability.frozen).warn_if_any(),
-        availability.held_back.into(),
+        Cell::from(availability.frozen.saturating_add(availability.held_back)).warn_if_any(),
         Cell::from(availability.waiting).warn_if_any(),
         availability.on_standby.into(),
     ]
@@ -65,19 +57,18 @@ fn empty_table() -> Table {
     // `#` marks a numeric column.
     let headers = [
         "Feature",
-        "#Taken",
+        "~#Taken",
         "#Entitled",
         "#In use",
         "#Free",
-        "#Frozen",
-        "#Held back",
-        "#Waiting",
-        "#On standby",
+        "~#Frozen",
+        "~#Waiting",
+        "~#On standby",
     ];
     Table::without_rows("features", &headers).with_empty_text("No entitlement is installed.")
 }
 
-fn free_cell(availability: &FeatureAvailability) -> Cell {
+pub(super) fn free_cell(availability: &FeatureAvailability) -> Cell {
     let tone = if availability.is_exhausted() { Tone::Bad } else { Tone::Plain };
     let cell = Cell::from(availability.free).with_tone(tone);
     match availability.free_reserved.min(availability.free) {
@@ -94,7 +85,7 @@ async fn with_last_day_peaks(context: &PageContext, mut table: Table) -> Block {
         FeatureHistory::fetch_steps(context, &names, LAST_DAY, 24, HistoryDetail::Unspecified)
             .await;
     let history = history.unwrap_or_default();
-    table.add_column("Peak in 24 hours", |row| {
+    table.add_column("~Peak in 24 hours", |row| {
         let rows = history.feature_rows(&row[0].text);
         let peak = rows.iter().filter_map(|row| row.used).map(|used| used.peak).max();
         let entitled =
@@ -141,7 +132,6 @@ async fn last_day_section(context: &PageContext, feature: &str) -> Result<Sectio
         ("Went without", total.and_then(history_went_without).map(calls_cell).into()),
         ("No service", Cell::from(without_service).warn_if_any()),
     ])];
-    blocks.extend(inexact_count_note(sums.call_counts()));
     blocks.extend(history.usage_charts(context).await?);
     blocks.extend(history.outages_table(context));
     Ok(Section::new(LAST_DAY_HEADING, blocks))
@@ -178,10 +168,10 @@ fn pools_table(context: &PageContext, feature: &str) -> Block {
         "State",
         "#Entitled",
         "#In use",
-        "#Free at nodes",
-        "#Reserve",
-        "#Frozen",
-        "#Held back",
+        "~#Free at nodes",
+        "~#Free at no node",
+        "~#Frozen",
+        "~#Held back",
         "Change",
     ];
     Block::Table(Table::new("sets", &headers, rows).apply_query(&context.query))

@@ -6,13 +6,13 @@ use std::fmt::{self, Display};
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use leasehold_display::{history_lost_calls, history_went_without};
+use leasehold_display::describe_event;
 use leasehold_pages::{Block, ROWS_PER_PAGE, Table};
 use leasehold_wire::v1::{self, HistoryDetail, HistoryStep};
 use tonic::Status;
 
 use super::PageContext;
-use crate::view::chart::{ChartSource, format_in, offset_s};
+use crate::view::chart::{ChartSource, average_tenths, format_in, offset_s};
 use crate::view::seconds_cell;
 
 pub(super) const DAY_S: i64 = 86_400;
@@ -225,10 +225,28 @@ impl FeatureHistory {
         self.rows.get(feature).map_or(&[], Vec::as_slice)
     }
 
-    /// The counts of lost calls and of callers who went without, in all rows.
-    pub(super) fn call_counts(&self) -> impl Iterator<Item = v1::CallCount> {
-        let rows = self.rows.values().flatten();
-        rows.flat_map(|row| [history_lost_calls(row), history_went_without(row)]).flatten()
+    /// The use of all features together, in each step. Their peaks may be from different seconds, so
+    /// the sum has the average as its peak.
+    pub(super) fn total_rows(&self) -> Vec<v1::HistoryRow> {
+        let steps = self.rows.values().next().map_or(&[][..], Vec::as_slice);
+        let total = |(step, first): (usize, &v1::HistoryRow)| {
+            let rows = || self.rows.values().filter_map(move |rows| rows.get(step));
+            let tenths = rows().filter_map(average_tenths).reduce(u64::saturating_add);
+            let used = tenths.map(|tenths| v1::HistoryUse {
+                peak: tenths.div_ceil(10),
+                unit_s: tenths.saturating_mul(first.known_s.max(1)).div_ceil(10),
+                ..Default::default()
+            });
+            let v1::HistoryRow { from_unix_s, until_unix_s, known_s, .. } = *first;
+            v1::HistoryRow {
+                from_unix_s,
+                until_unix_s,
+                known_s: known_s.max(1),
+                used,
+                ..Default::default()
+            }
+        };
+        steps.iter().enumerate().map(total).collect()
     }
 
     /// The outages, the newest first. Returns `None` if there are none.
@@ -268,7 +286,8 @@ impl FeatureHistory {
             if is_marked && span_s.contains(&unix_s) {
                 // A chart shows few of the texts, so each is made only when it is needed.
                 let text = fmt::from_fn(move |formatter| {
-                    let first_clause = event.text.split([':', ';']).next().unwrap_or_default();
+                    let text = describe_event(&event);
+                    let first_clause = text.split([':', ';']).next().unwrap_or_default();
                     formatter.write_str(&context.sentence(first_clause))
                 });
                 events.push((unix_s, text));

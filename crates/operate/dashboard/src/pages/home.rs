@@ -1,44 +1,54 @@
-//! The dashboard's home page. It shows the key figures, the picture of the cluster, the incidents that
-//! need an operator, and the features that are closest to running out of license units.
+//! The dashboard's home page: the key figures, the picture of the cluster, the incidents that need an
+//! operator, the free licenses of the tightest features, and the use of the last hour.
 
-use leasehold_display::{describe_caller_window, format_rough_duration};
+use std::cmp::Reverse;
+
+use leasehold_display::describe_caller_window;
+use leasehold_health::{ClusterOverview, Subject, outage_concerns};
 use leasehold_pages::incident::{Incident, Incidents};
-use leasehold_pages::{Block, Cell, Page, Section};
-use leasehold_wire::v1;
+use leasehold_pages::{Block, Button, Cell, Page, Section, Table};
+use leasehold_wire::v1::{self, HistoryDetail};
+use tonic::Status;
 
-use super::{PageContext, features};
-use crate::incidents::{self, Subject};
-use crate::overview::ClusterOverview;
-use crate::view::calls_cell;
-use crate::{callers, concerns, map};
+use super::history::{FEW_FEATURES, FeatureHistory, Period};
+use super::{PageContext, feature_cell, features};
+use crate::map;
+use crate::timeline::timeline;
+use crate::view::chart::ChartSource;
+use crate::view::concern::{concern, incident_card};
+use crate::view::{calls_cell, result_section};
 
 /// More incidents would hide the rest of the page. The worst ones come first.
 const MAX_INCIDENTS_SHOWN: usize = 20;
 const MAX_TIMELINES_SHOWN: usize = 5;
-const MAX_FEATURES_SHOWN: usize = 8;
+const MAX_FEATURES_SHOWN: usize = 5;
+const LAST_HOUR: Period = Period::Last(3_600);
 
 pub(super) async fn page(context: &PageContext) -> Page {
     let overview = &context.overview;
-    let most_utilized = features::most_utilized_table(context, MAX_FEATURES_SHOWN).await;
     let mut sections = vec![key_figures(overview)];
     if !overview.status.sites.is_empty() {
         sections.push(Section::new("Cluster", [Block::Map(map::draw(overview))]));
     }
     sections.extend([
         Section::new("Needs you", incident_blocks(context).await).bare(),
-        Section::new("Tightest features", [most_utilized]),
-        Section::new("More figures", [more_figures(overview), Block::command("status")]),
+        Section::new("Free licenses", free_license_blocks(context)),
+        result_section("Last hour", last_hour_blocks(context).await),
     ]);
     Page::new("Overview", sections)
 }
 
 async fn incident_blocks(context: &PageContext) -> Vec<Block> {
-    let mut found = incidents::group(concerns::collect_all(context));
-    let omitted = found.len().saturating_sub(MAX_INCIDENTS_SHOWN);
-    found.truncate(MAX_INCIDENTS_SHOWN);
+    let incidents = context.overview.incidents();
+    let omitted = incidents.len().saturating_sub(MAX_INCIDENTS_SHOWN);
+    let shown = incidents.into_iter().take(MAX_INCIDENTS_SHOWN);
+    let mut found: Vec<_> =
+        shown.map(|it| (it.subject.clone(), incident_card(context, it))).collect();
     add_timelines(context, &mut found).await;
     // Other incidents must not push an outage off the page.
-    let outages = callers::outage_concerns(context).into_iter().map(Incident::from);
+    let outages = outage_concerns(&context.overview)
+        .into_iter()
+        .map(|outage| concern(context, outage).into());
     let cards = found.into_iter().map(|(_, incident)| incident).chain(outages).collect();
     let mut blocks = vec![Block::Incidents(Incidents { cards })];
     if omitted > 0 {
@@ -57,7 +67,7 @@ async fn add_timelines(context: &PageContext, found: &mut [(Subject, Incident)])
     // Without the events, a card still has its cause and its advice.
     let events = context.fetch_events().await.unwrap_or_default();
     let timelines = chosen.into_iter().filter_map(|(subject, incident)| {
-        let steps = incidents::timeline(&context.overview, subject, &events);
+        let steps = timeline(&context.overview, subject, &events);
         (!steps.is_empty()).then_some((incident, steps))
     });
     for (incident, steps) in timelines.take(MAX_TIMELINES_SHOWN) {
@@ -73,23 +83,21 @@ fn key_figures(overview: &ClusterOverview) -> Section {
     let went_without = known.and_then(|known| known.went_without);
     let window = describe_caller_window(callers);
     let recent = |cell: Cell| cell.with_detail(window.clone());
-    // The tile says that it is not exact, because a footnote would move the picture when a node fails.
-    let harmed = |calls: Option<v1::CallCount>| match calls {
-        Some(calls) if !calls.is_exact => {
-            let cell = if calls.count == 0 { "none seen".into() } else { calls_cell(calls) };
-            cell.with_detail(format!("not exact, {window}"))
-        }
-        Some(_) | None => recent(calls.map(calls_cell).into()),
+    let harmed = |calls: Option<v1::CallCount>| {
+        let is_current = overview.leaderless.is_none();
+        recent(
+            calls
+                .map(|it| calls_cell(v1::CallCount { is_exact: it.is_exact && is_current, ..it }))
+                .into(),
+        )
     };
     let features = || overview.features.values();
-    let mark = if overview.has_exact_use() { "" } else { "?" };
-    let reported = |number: u64| Cell::from(format!("{number}{mark}"));
+    let reported = |number: u64| Cell::from(number).exact_if(overview.has_exact_use());
     let checkouts = sum(overview.status.sites.iter().map(|site| site.checkouts));
-    let scope = if mark.is_empty() { "now" } else { "not all nodes have reported" };
     let in_use = reported(sum(features().map(|feature| feature.in_use)));
     let entitled = sum(features().map(|feature| feature.entitled));
     let facts = Block::Facts(vec![
-        ("Running checkouts", reported(checkouts).with_detail(scope)),
+        ("Running checkouts", reported(checkouts).with_detail("now")),
         ("Units in use", in_use.with_detail(format!("of {entitled} in active sets"))),
         ("Checkouts granted", recent(known.map(|known| known.granted).into())),
         ("Lost calls", harmed(lost_calls)),
@@ -98,27 +106,43 @@ fn key_figures(overview: &ClusterOverview) -> Section {
     Section::new("Key figures", [facts]).bare()
 }
 
-fn more_figures(overview: &ClusterOverview) -> Block {
-    let features = || overview.features.values();
-    let live_nodes = overview.nodes().filter(|node| node.lease() == v1::LeaseState::Live).count();
-    let cloud = &overview.cloud;
-    // The cluster stops granting licenses if it can't reach the vendor for too long. This deadline
-    // applies only after the first entitlement (the vendor's list of licenses) is installed.
-    let has_contact_deadline =
-        !matches!(cloud.contact(), v1::ContactState::NotCounted | v1::ContactState::Unspecified);
-    let contact_time_left = has_contact_deadline.then(|| {
-        format_rough_duration(cloud.contact_limit_ms.saturating_sub(cloud.contact_age_ms))
+/// The page "Features" has all features, and all columns.
+fn free_license_blocks(context: &PageContext) -> Vec<Block> {
+    let features = features::by_utilization(context);
+    let rows = features.iter().take(MAX_FEATURES_SHOWN).map(|(name, units)| {
+        [feature_cell(name), units.entitled.into(), units.in_use.into(), features::free_cell(units)]
     });
-    Block::Facts(vec![
-        (
-            "Units waited for",
-            Cell::from(sum(features().map(|feature| feature.waiting))).warn_if_any(),
-        ),
-        // Frozen units belonged to a failed node, and are not free yet.
-        ("Units frozen", Cell::from(sum(features().map(|feature| feature.frozen))).warn_if_any()),
-        ("Live nodes", format!("{live_nodes} of {}", overview.nodes().count()).into()),
-        ("Time left to reach the vendor", contact_time_left.into()),
-    ])
+    let table =
+        Table::new("features", &["Tightest features", "#Entitled", "#In use", "#Free"], rows);
+    let mut blocks = vec![Block::Table(table.with_empty_text("No entitlement is installed."))];
+    if features.len() > MAX_FEATURES_SHOWN {
+        blocks.push(Block::Buttons(vec![Button::link(
+            format!("All {} features", features.len()),
+            "/features",
+        )]));
+    }
+    blocks
+}
+
+/// Reads only the largest features, so that the cost does not grow with their number.
+async fn last_hour_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
+    let mut features = Vec::from_iter(&context.overview.features);
+    features.sort_by_key(|(_, units)| Reverse(units.entitled));
+    let scope = if features.len() > FEW_FEATURES {
+        format!("the {FEW_FEATURES} largest features")
+    } else {
+        "all features".to_owned()
+    };
+    let names =
+        Vec::from_iter(features.into_iter().take(FEW_FEATURES).map(|(name, _)| name.clone()));
+    let history =
+        FeatureHistory::fetch_steps(context, &names, LAST_HOUR, 60, HistoryDetail::Unspecified)
+            .await?;
+    let rows = history.total_rows();
+    let events = history.fetch_marked_events(context, &[]).await?;
+    let source = ChartSource { rows: &rows, ..history.chart_source(context, &scope) };
+    let chart = (!rows.is_empty()).then(|| Block::Chart(source.total_chart(&events)));
+    Ok(chart.into_iter().chain([Block::command("status")]).collect())
 }
 
 fn sum(numbers: impl Iterator<Item = u64>) -> u64 {

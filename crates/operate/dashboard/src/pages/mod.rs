@@ -5,6 +5,7 @@
 //! calls it for each update of an open page.
 
 mod capacity;
+mod clients;
 mod denials;
 mod diagnostics;
 mod engines;
@@ -25,7 +26,8 @@ mod vendor;
 use std::sync::Arc;
 
 pub(crate) use capacity::csv as capacity_csv;
-use leasehold_display::{INEXACT_COUNT_NOTE, format_list, to_sentence};
+use leasehold_display::{format_list, to_sentence};
+use leasehold_health::ClusterOverview;
 use leasehold_pages::{
     Block, Button, Cell, Form, FormField, Icon, Input, MenuGroup, Page, PageQuery, Tone, build_url,
 };
@@ -38,7 +40,6 @@ use crate::DashboardBackend;
 use crate::api::InProcessApi;
 use crate::authentication::SignedInUser;
 use crate::changes::OperatorAction;
-use crate::overview::ClusterOverview;
 
 pub(crate) const MENU: [MenuGroup; 4] = [
     MenuGroup { heading: "", links: &[("/", "Overview", Icon::Tiles)] },
@@ -76,7 +77,7 @@ pub(crate) const MENU: [MenuGroup; 4] = [
 const MAX_FEATURE_CHOICES: usize = 300;
 /// The freshness note for a section whose data was fetched from all nodes for this render. "The
 /// time above" is the time in the page's headline.
-const JUST_FETCHED_TEXT: &str = "The nodes were asked for this at the time above.";
+const JUST_FETCHED_TEXT: &str = "The nodes were asked at the time above.";
 
 /// Builds the page that the URL asks for. Returns `None` if there is no such page.
 pub(crate) async fn render(context: &PageContext) -> Option<Page> {
@@ -223,12 +224,6 @@ pub(crate) fn node_url(id: u64) -> String {
 
 fn feature_cell(name: &str) -> Cell {
     Cell::from(name).with_link(feature_url(name))
-}
-
-/// Explains the `?`, if one of the counts has it.
-fn inexact_count_note(counts: impl IntoIterator<Item = v1::CallCount>) -> Option<Block> {
-    let has_inexact = counts.into_iter().any(|count| !count.is_exact);
-    has_inexact.then(|| Block::Note(to_sentence(INEXACT_COUNT_NOTE)))
 }
 
 /// A text, or a dash if it is empty.

@@ -5,25 +5,27 @@
 //! ends, its units are *frozen* until clients must have stopped using them. An operator can *fence*
 //! a node, which ends its lease, or *drain* a site, which stops new grants there.
 
-use leasehold_display::{SiteState, format_us_as_ms, lease_state_label, node_role_label};
+use leasehold_display::{SiteState, format_us_as_ms, lease_state_name, node_role_label};
+use leasehold_health::{SLOW_SYNC_US, node_concerns};
 use leasehold_pages::{Block, Cell, Page, Section, Table, Tone};
 use leasehold_wire::v1::{self, LeaseState};
 
 use super::{PageContext, events, or_dash};
 use crate::changes::OperatorAction;
-use crate::concerns::{self, SLOW_SYNC_US};
-use crate::view::{result_section, time_ago_cell};
+use crate::view::concern::concern;
+use crate::view::{node_state, result_section, time_ago_cell};
 
 pub(super) fn list_page(context: &PageContext) -> Page {
     let rows = context.overview.nodes().map(|node| {
+        let calls = context.overview.running_calls(node);
         [
             context.node_cell(node.node_id),
             (&node.site).into(),
+            state_cell(context, node),
             role_cell(node),
-            lease_cell(context, node),
             heartbeat_cell(node),
-            node.checkouts.into(),
-            node.units_in_use.into(),
+            calls.into(),
+            calls.and(node.units_in_use).into(),
             Cell::from(node.units_frozen).warn_if_any(),
             disk_sync_cell(node),
             or_dash(&node.software_version),
@@ -33,14 +35,14 @@ pub(super) fn list_page(context: &PageContext) -> Page {
     let headers = [
         "Node",
         "Site",
-        "Role",
-        "Lease",
-        "#Last heartbeat",
+        "State",
+        "~Role",
+        "~#Last heard",
         "#Checkouts",
-        "#Units in use",
-        "#Frozen",
-        "#Disk sync",
-        "Version",
+        "~#Units in use",
+        "~#Frozen",
+        "~#Disk sync",
+        "~Version",
     ];
     let nodes = Block::Table(Table::new("nodes", &headers, rows).apply_query(&context.query));
     let sections = [
@@ -66,12 +68,10 @@ fn sites_table(context: &PageContext) -> Block {
                 site.live_nodes.into(),
             ),
             (site.live_nodes > 0).then_some(site.checkouts).into(),
-            // "Lent" means allocated to nodes, whether in use or not.
-            site.units_lent.into(),
             Cell::buttons([context.action_button(&action)]),
         ]
     });
-    let headers = ["Site", "State", "#Live nodes", "#Checkouts", "#Units at its nodes", "Change"];
+    let headers = ["Site", "State", "#Nodes up", "~#Checkouts", "Change"];
     Block::Table(Table::new("sites", &headers, rows).apply_query(&context.query))
 }
 
@@ -83,28 +83,34 @@ fn site_state_cell(context: &PageContext, site: &v1::SiteStatus) -> Cell {
     let state = SiteState::from_status(site);
     let tone = match state {
         SiteState::Up => Tone::Good,
-        SiteState::Silent | SiteState::Drained => Tone::Warn,
-        SiteState::Down => Tone::Bad,
+        SiteState::Drained => Tone::Warn,
+        SiteState::Silent | SiteState::Down => Tone::Bad,
     };
-    Cell::pill(state.name(), tone)
+    Cell::pill(state.label(), tone)
 }
 
 /// Returns `None` if the URL names no known node.
 pub(super) async fn detail_page(context: &PageContext) -> Option<Page> {
     let node = context.overview.node(context.query.number("id"))?;
-    let concerns = concerns::node_concerns(context, node);
+    let concerns = Vec::from_iter(
+        node_concerns(&context.overview, node).into_iter().map(|it| concern(context, it)),
+    );
     let concerns_block = (!concerns.is_empty()).then_some(Block::Concerns(concerns));
+    let calls = context.overview.running_calls(node);
     let state = Block::Facts(vec![
         ("Site", (&node.site).into()),
-        ("Role", role_cell(node)),
-        ("Lease", lease_cell(context, node)),
-        ("Last heartbeat", heartbeat_cell(node)),
-        ("Checkouts", node.checkouts.into()),
-        ("Units held", node.units_lent.into()),
-        ("Units in use", node.units_in_use.into()),
+        ("State", state_cell(context, node)),
+        ("Last heard", heartbeat_cell(node)),
+        ("Checkouts", calls.into()),
+        ("Units in use", calls.and(node.units_in_use).into()),
         ("Units frozen", Cell::from(node.units_frozen).warn_if_any()),
-        ("Log entries behind", node.entries_behind.into()),
         ("Disk sync", disk_sync_cell(node)),
+    ]);
+    let protocol = Block::Facts(vec![
+        ("Role", role_cell(node)),
+        ("Lease", lease_state_name(node.lease()).into()),
+        ("Units held", node.units_lent.into()),
+        ("Log entries behind", node.entries_behind.filter(|_| node.is_up).into()),
     ]);
     let addresses = Block::Facts(vec![
         ("Id", node.node_id.into()),
@@ -124,7 +130,7 @@ pub(super) async fn detail_page(context: &PageContext) -> Option<Page> {
     });
     let sections = [
         Section::new("Now", now),
-        Section::new("Addresses", [addresses]),
+        Section::new("Details", [addresses, protocol]),
         result_section("Events", events),
     ];
     Some(Page::new(format!("Node {}", node.name), sections))
@@ -158,22 +164,9 @@ fn role_cell(node: &v1::NodeStatus) -> Cell {
     node_role_label(node.role()).into()
 }
 
-fn lease_cell(context: &PageContext, node: &v1::NodeStatus) -> Cell {
-    // Without a leader, this node can't tell whether a lease is still live.
-    if node.lease() == LeaseState::Live && context.overview.leaderless.is_some() {
-        return Cell::pill("not known", Tone::Warn);
-    }
-    let tone = match node.lease() {
-        LeaseState::Live => Tone::Good,
-        LeaseState::Silent
-        | LeaseState::Alone
-        | LeaseState::Fenced
-        | LeaseState::None
-        | LeaseState::Unspecified => Tone::Warn,
-        LeaseState::Ended => Tone::Bad,
-        LeaseState::Removed => Tone::Plain,
-    };
-    Cell::pill(lease_state_label(node.lease()), tone)
+fn state_cell(context: &PageContext, node: &v1::NodeStatus) -> Cell {
+    let (tone, state) = node_state(&context.overview, node);
+    Cell::pill(state, tone)
 }
 
 fn heartbeat_cell(node: &v1::NodeStatus) -> Cell {

@@ -18,7 +18,7 @@ use leasehold_wire::v1::{self, HistoryStep};
 use tonic::Status;
 
 use super::history::{DAY_S, FEW_FEATURES, FeatureHistory, Period, format_instant, known_percent};
-use super::{JUST_FETCHED_TEXT, PageContext, feature_cell, inexact_count_note, time_range};
+use super::{JUST_FETCHED_TEXT, PageContext, feature_cell, time_range};
 use crate::view::chart::{average_tenths, format_in};
 use crate::view::{calls_cell, result_section, seconds_cell};
 
@@ -109,7 +109,6 @@ async fn all_features_usage(context: &PageContext, period: Period) -> Result<Vec
         });
     }
     let mut blocks = vec![Block::Table(table)];
-    blocks.extend(inexact_count_note(sums.call_counts()));
     blocks.push(history_command("", period));
     if is_long(period) && context.overview.features.len() > FEW_FEATURES {
         blocks.push(Block::Buttons(time_range::move_buttons(&context.query, period)));
@@ -146,7 +145,6 @@ async fn feature_usage(
         .with_empty_text("Nothing is known of this time.")
         .fill_page(&Vec::from_iter(known_rows), to_row, &context.query);
     let mut blocks = vec![Block::Table(steps)];
-    blocks.extend(inexact_count_note(history.call_counts()));
     // Users copy this command into a shell. It needs no quoting, because the API has validated the
     // feature name.
     let step = format_enum_name(history.step.as_str_name(), "HISTORY_STEP_");
@@ -180,7 +178,7 @@ async fn site_blocks(
     let sites = Table::new("sites", &[&["Site"], &USAGE_COLUMNS[..]].concat(), rows)
         .with_empty_text("Nothing is known of any site.");
     let table = Block::Table(sites.apply_query(&context.query));
-    Ok([table].into_iter().chain(inexact_count_note(by_site.call_counts())).collect())
+    Ok(vec![table])
 }
 
 fn history_command(arguments: &str, period: Period) -> Block {
@@ -331,6 +329,6 @@ mod tests {
         };
         assert!(has_data(&row) && !has_data(&v1::HistoryRow::default()));
         let texts = usage_cells(&TimeZone::UTC, &row).map(|cell| cell.text);
-        assert_eq!(texts, ["–", "–", "–", "–", "?", "97?", "1m 2s", "0 %"]);
+        assert_eq!(texts, ["–", "–", "–", "–", "0", "97", "1m 2s", "0 %"]);
     }
 }

@@ -6,9 +6,7 @@ use std::fmt::Display;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use leasehold_display::{
-    format_call_count, format_seconds, format_tenths, history_lost_calls, history_went_without,
-};
+use leasehold_display::{format_seconds, format_tenths, history_lost_calls, history_went_without};
 use leasehold_pages::build_url;
 use leasehold_pages::chart::{
     AxisKind, Chart, Layer, MAX_TICKS, Mark, Scale, TimeAxis, band_path, shade_path,
@@ -52,6 +50,21 @@ impl ChartSource<'_> {
         ]);
         chart.marks = self.marks(events);
         chart
+    }
+
+    /// The average use of several features together.
+    pub(crate) fn total_chart(&self, events: &[(i64, impl Display)]) -> Chart {
+        let mut chart = self.use_below(0);
+        chart.layers.pop();
+        chart.layers.push(self.outage_bands());
+        chart.readings.retain(|(name, _)| *name == "Average");
+        Chart {
+            title: "Units in use".to_owned(),
+            summary: format!("The average of each minute, of {}", self.feature),
+            marks: self.marks(events),
+            zoom_url: Some("/usage".to_owned()),
+            ..chart
+        }
     }
 
     /// A tenant's busiest minute and average over time, against the cap that it has now.
@@ -288,7 +301,8 @@ fn bar_class(row: &HistoryRow) -> &'static str {
 }
 
 fn format_unless_zero(calls: CallCount) -> Option<String> {
-    (calls.count > 0 || !calls.is_exact).then(|| format_call_count(calls))
+    (calls.count > 0 || !calls.is_exact)
+        .then(|| format!("{}{}", calls.count, if calls.is_exact { "" } else { " (not exact)" }))
 }
 
 #[cfg(test)]

@@ -1,10 +1,12 @@
 //! Turns values and errors of the admin API into parts of pages.
 
 pub(crate) mod chart;
+pub(crate) mod concern;
 
-use leasehold_display::{format_call_count, format_rough_duration, format_seconds, to_sentence};
+use leasehold_display::{format_rough_duration, format_seconds, node_state_label, to_sentence};
+use leasehold_health::ClusterOverview;
 use leasehold_pages::{Block, Cell, Section, Tone};
-use leasehold_wire::v1::CallCount;
+use leasehold_wire::v1::{self, CallCount};
 use tonic::Status;
 
 /// A section with the blocks, or with the error of the request that should have produced them.
@@ -29,7 +31,21 @@ pub(crate) fn seconds_cell(seconds: u64) -> Cell {
     Cell::with_sort_key(format_seconds(seconds), seconds)
 }
 
-/// A count of calls that were left without a license. It has a `?` if it is not exact.
+/// A count of calls that were left without a license.
 pub(crate) fn calls_cell(calls: CallCount) -> Cell {
-    Cell::with_sort_key(format_call_count(calls), calls.count).warn_if_any()
+    Cell::from(calls.count).warn_if_any().exact_if(calls.is_exact)
+}
+
+pub(crate) fn node_state(
+    overview: &ClusterOverview,
+    node: &v1::NodeStatus,
+) -> (Tone, &'static str) {
+    let state = node_state_label(node, overview.leaderless.as_ref());
+    let tone = match state {
+        "up" => Tone::Good,
+        "down" | "down or isolated" => Tone::Bad,
+        "removed" | "not known" => Tone::Plain,
+        _ => Tone::Warn,
+    };
+    (tone, state)
 }

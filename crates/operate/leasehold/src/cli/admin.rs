@@ -161,6 +161,7 @@ impl AdminOptions {
 
     async fn connect(&self) -> Result<AdminTarget, Failure> {
         let Self { admin, ca, cert, key, plain_text, .. } = self;
+        admin.iter().try_for_each(|address| check_address("admin", address.trim()))?;
         if *plain_text {
             return AdminTarget::new(admin, Connector::plain_text());
         }
@@ -530,7 +531,17 @@ pub(super) fn check_address(option: &str, address: &str) -> Result<(), Failure> 
     if is_valid {
         return Ok(());
     }
+    let example = match option {
+        "admin" => DEFAULT_ADMIN_ADDRESS,
+        "via" => "127.0.0.1:7402",
+        _ => "127.0.0.1:7400",
+    };
+    let cause = match address.split_once("://") {
+        Some((scheme, _)) => format!(". Leave out `{scheme}://`"),
+        None if !address.is_empty() && !address.contains(':') => ". Add the port".to_owned(),
+        None => String::new(),
+    };
     Err(Failure::usage(format!(
-        "--{option} `{address}` is no address: expected HOST:PORT, such as {DEFAULT_ADMIN_ADDRESS}"
+        "--{option} `{address}` is no address: expected HOST:PORT, such as {example}{cause}"
     )))
 }

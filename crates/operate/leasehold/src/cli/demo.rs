@@ -29,6 +29,9 @@ pub(super) struct DemoOptions {
     /// quorum.
     #[arg(long, conflicts_with_all = ["keep", "manual", "seconds"])]
     two_sites: bool,
+    /// Shows every event and all measurements. A bad verdict always has the measurements.
+    #[arg(long, conflicts_with_all = ["manual", "two_sites"])]
+    details: bool,
     /// The round trip time between two sites, such as 80ms. Proxies delay the traffic between the
     /// sites.
     #[arg(long, value_name = "TIME", value_parser = parse_round_trip)]
@@ -38,7 +41,7 @@ pub(super) struct DemoOptions {
     #[arg(
         long,
         value_name = "N",
-        default_value_t = 51,
+        default_value_t = 62,
         value_parser = clap::value_parser!(u64).range(30..=3_600)
     )]
     seconds: u64,
@@ -63,11 +66,12 @@ pub(super) async fn run(options: &DemoOptions, output: Output) -> Result<(), Fai
     // Each engine needs a connection, which is an open file. The function returns the new limit,
     // which does not matter here.
     let _ = raise_open_files_limit();
-    let mut screen = match output {
+    let screen = match output {
         Output::Table => Screen::on_stdout(),
         // With JSON, standard output is only for the result.
         Output::Json => Screen::on_stderr(),
     };
+    let mut screen = screen.with_details(options.details);
     if options.two_sites {
         let report = Box::pin(demo::run_two_sites(&plan, &mut screen, shutdown_signal()?)).await?;
         let report = report.ok_or_else(|| Failure::silent(Exit::Interrupted))?;

@@ -156,7 +156,7 @@ impl From<v1::DeniedCheckout> for DenialRow {
             is_lost: is_lost_call(&denied),
             reason_text: describe_last_answer(&denied),
             caller_text: if is_intended_denial(&denied)
-                && denied.caller() == v1::DeniedCaller::WentWithout
+                && denied.caller() != v1::DeniedCaller::GotItLater
             {
                 "denied by policy".to_owned()
             } else {
@@ -255,7 +255,7 @@ impl DenialsOutput {
         let intended = [
             ("calls that were evicted", evicted),
             ("checkouts that were abandoned", abandoned),
-            ("callers that the policy denied", denied_by_policy),
+            ("callers denied by policy, at a cap or a reservation", denied_by_policy),
         ];
         for (label, count) in intended.into_iter().filter(|(_, count)| *count > 0) {
             lines.push(format!("in addition, {label}: {count}"));

@@ -57,7 +57,11 @@ pub(super) async fn require_development_node(
         Ok(Err(status)) if status.code() == Code::Unimplemented => {
             return Err(Failure::usage(format!("{address} {}", api.wrong_port())));
         }
-        Ok(Ok(false) | Err(_)) => format!("{address} is no development node"),
+        Ok(Ok(false)) => format!("{address} is no development node"),
+        Ok(Err(_)) => format!(
+            "{address} does not answer in plain text, so it needs certificates, or {}",
+            api.other_port()
+        ),
         Err(_) => format!("{address} gave no answer in {} s", ANSWER_TIMEOUT.as_secs()),
     };
     Err(Failure::usage(format!("{problem}. For other nodes, {options}")))
@@ -95,6 +99,13 @@ impl Api {
                 client.status(v1::StatusRequest::default()).await?.get_ref().is_development
             }
         })
+    }
+
+    fn other_port(self) -> &'static str {
+        match self {
+            Self::Engines => "is not the engines' port (7400 by default)",
+            Self::Admin => "is not the operators' port (7401 by default)",
+        }
     }
 
     fn wrong_port(self) -> &'static str {

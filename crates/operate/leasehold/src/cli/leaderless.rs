@@ -30,7 +30,7 @@ pub(super) struct LeaderlessStatus {
     #[serde(rename = "needed")]
     quorum: u32,
     #[serde(skip)]
-    voters: Vec<v1::Voter>,
+    answer: v1::Leaderless,
     /// The address of a node that has a leader, if the answering node is only cut off.
     #[serde(skip_serializing_if = "Option::is_none")]
     leader_seen_at: Option<String>,
@@ -45,20 +45,40 @@ struct LeaderCheckedOutput<'a, T> {
     content: &'a T,
 }
 
+/// What a node without a leader says, and where there is one.
+pub(super) struct LeaderlessAnswer {
+    pub(super) leaderless: v1::Leaderless,
+    pub(super) leader_seen_at: Option<String>,
+}
+
+impl LeaderlessAnswer {
+    /// Returns `None` if the node has a leader, or is too old to say.
+    pub(super) async fn fetch(target: &AdminTarget) -> Result<Option<Self>, Failure> {
+        let mut client = target.client();
+        let call = client.show_leader(v1::ShowLeaderRequest::default());
+        let response = target.call_if_supported(call).await?.unwrap_or_default();
+        let Some(leaderless) = response.leaderless else { return Ok(None) };
+        let leader_seen_at = find_node_with_leader(target, &leaderless.voters).await;
+        Ok(Some(Self { leaderless, leader_seen_at }))
+    }
+}
+
 impl LeaderCheck {
     /// Asks the node for the leader. If there is none, warns on standard error before the command
     /// shows anything.
     pub(super) async fn fetch(target: &AdminTarget) -> Result<Self, Failure> {
-        let mut client = target.client();
-        let call = client.show_leader(v1::ShowLeaderRequest::default());
-        // An older node lacks this method. The command then proceeds as if there were a leader.
-        let response = target.call_if_supported(call).await?.unwrap_or_default();
-        let mut leader_check = Self { leaderless: response.leaderless.map(LeaderlessStatus::from) };
-        if let Some(leaderless) = &mut leader_check.leaderless {
-            leaderless.leader_seen_at = find_node_with_leader(target, &leaderless.voters).await;
+        let leaderless = LeaderlessAnswer::fetch(target).await?.map(|answer| LeaderlessStatus {
+            leader_seen_at: answer.leader_seen_at,
+            ..answer.leaderless.into()
+        });
+        if let Some(leaderless) = &leaderless {
             print_notice(&leaderless.text());
         }
-        Ok(leader_check)
+        Ok(Self { leaderless })
+    }
+
+    pub(super) fn answer(&self) -> Option<&v1::Leaderless> {
+        self.leaderless.as_ref().map(|leaderless| &leaderless.answer)
     }
 
     /// Prints a result like [`Output::print`]. In JSON, the field `leaderless` is added.
@@ -99,17 +119,17 @@ async fn find_node_with_leader(target: &AdminTarget, voters: &[v1::Voter]) -> Op
 
 impl From<v1::Leaderless> for LeaderlessStatus {
     fn from(leaderless: v1::Leaderless) -> Self {
-        let v1::Leaderless { picture_age_ms, voters, needed } = leaderless;
+        let v1::Leaderless { picture_age_ms, voters, needed } = &leaderless;
         let answering =
             voters.iter().filter(|voter| voter.answers).map(|voter| voter.node_id).collect();
         let silent =
             voters.iter().filter(|voter| !voter.answers).map(|voter| voter.node_id).collect();
         Self {
-            state_age_ms: picture_age_ms,
+            state_age_ms: *picture_age_ms,
             answering,
             silent,
-            quorum: needed,
-            voters,
+            quorum: *needed,
+            answer: leaderless,
             leader_seen_at: None,
         }
     }
@@ -124,7 +144,7 @@ impl LeaderlessStatus {
                  leader, so the cluster needs no recovery: use `--admin {address}`, and repair the network between the nodes"
             );
         }
-        let voter_count = self.voters.len();
+        let voter_count = self.answer.voters.len();
         let silent = match self.silent.len() {
             0 => String::new(),
             1 => format!(" {} does not answer.", format_node_ids(&self.silent)),
@@ -148,7 +168,7 @@ impl LeaderlessStatus {
     fn repair_advice(&self) -> String {
         const NETWORK: &str = "repair the network between the nodes";
         let silent_voters = |is_fenced: bool| -> Vec<u64> {
-            let silent = self.voters.iter().filter(|voter| !voter.answers);
+            let silent = self.answer.voters.iter().filter(|voter| !voter.answers);
             silent.filter(|voter| voter.is_fenced == is_fenced).map(|voter| voter.node_id).collect()
         };
         let fenced = silent_voters(true);
@@ -165,12 +185,12 @@ impl LeaderlessStatus {
 
     /// Whether this node answers. Returns `None` if it is not a voter, and so was not asked.
     pub(super) fn is_node_reachable(&self, node: u64) -> Option<bool> {
-        self.voters.iter().find(|voter| voter.node_id == node).map(|voter| voter.answers)
+        self.answer.voters.iter().find(|voter| voter.node_id == node).map(|voter| voter.answers)
     }
 
     /// Whether a node of this site answers. Returns `None` if the site has no voter.
     pub(super) fn is_site_reachable(&self, site: &str) -> Option<bool> {
-        let site_voters = self.voters.iter().filter(|voter| voter.site == site);
+        let site_voters = self.answer.voters.iter().filter(|voter| voter.site == site);
         site_voters.map(|voter| voter.answers).reduce(|any, answers| any || answers)
     }
 }
@@ -217,9 +237,9 @@ mod tests {
     #[test]
     fn the_advice_never_is_to_start_a_fenced_node() {
         let mut leaderless = without_leader();
-        leaderless.voters[2].is_fenced = true;
+        leaderless.answer.voters[2].is_fenced = true;
         assert!(leaderless.text().contains("voters: start node 2, or repair"));
-        leaderless.voters[1].is_fenced = true;
+        leaderless.answer.voters[1].is_fenced = true;
         assert!(!leaderless.text().contains("start"), "{}", leaderless.text());
     }
 

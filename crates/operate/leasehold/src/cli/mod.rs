@@ -149,8 +149,8 @@ enum CliCommand {
     Backup(backup::BackupCommand),
     /// Lets the survivors continue after half of the voters or more are lost. Begin with `--dry-run`.
     Recover(recover::RecoverOptions),
-    /// Shows what callers were told in the last minutes, and nodes, leases and pools.
-    Status(admin::AdminOptions),
+    /// Shows whether callers are served, what needs you, and how many licenses are free.
+    Status(status::StatusOptions),
     /// Lists and acknowledges outages: times in which no node could grant a license.
     #[command(subcommand)]
     Outage(outage::OutageCommand),
@@ -216,7 +216,9 @@ enum CliCommand {
 /// Parses the command line, runs the command and returns the exit code.
 #[must_use]
 pub fn main() -> ExitCode {
-    let matches = leasehold_help::with_groups(CliArguments::command(), GROUPS).get_matches();
+    let program = leasehold_help::with_groups(CliArguments::command(), GROUPS);
+    let matches =
+        leasehold_help::parse_with_tip(program, "--json", "for JSON, use '--output json'");
     let arguments = CliArguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     run(arguments).unwrap_or_else(|failure| failure.report())
 }
@@ -242,7 +244,7 @@ async fn run_command(CliArguments { output, command }: CliArguments) -> Result<E
         CliCommand::Node(command) => node::run(command, output).await,
         CliCommand::Backup(command) => Box::pin(backup::run(command, output)).await,
         CliCommand::Recover(options) => Box::pin(recover::run(options, output)).await,
-        CliCommand::Status(connection) => status::run(&connection, output).await,
+        CliCommand::Status(options) => Box::pin(status::run(&options, output)).await,
         CliCommand::Outage(command) => outage::run(command, output).await,
         CliCommand::Set(command) => set::run(command, output).await,
         CliCommand::Failover(command) => failover::run(command, output).await,

@@ -21,7 +21,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(45);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum NodeCommand {
-    /// Shows the nodes and their leases.
+    /// Shows which nodes are up, with their roles and versions.
     List(AdminOptions),
     /// Makes a new node join this cluster. The node must run, and have no data yet.
     Add(AddOptions),

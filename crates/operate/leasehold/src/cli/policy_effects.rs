@@ -126,7 +126,9 @@ impl PolicyEffectsOutput {
     fn caps_text(&self) -> String {
         let when = format!("now or in {} of history", format_count(self.history_days, "day"));
         if self.exceeded_caps.is_empty() {
-            return format!("No use above a new cap was found, {when}.\n");
+            return format!(
+                "No use that is known to be a tenant's is above its new cap, {when}.\n"
+            );
         }
         let headers = ["TENANT", "FEATURES", "CAP", "IN USE", "PEAK", "DAYS ABOVE", "DAYS"];
         let mut table = new_table(&headers, &headers[2..6]);

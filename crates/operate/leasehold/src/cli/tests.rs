@@ -204,7 +204,7 @@ fn example_node() -> v1::NodeStatus {
 }
 
 /// Returns the status of a cluster with one node, a production set and a backup set.
-fn example_status() -> v1::StatusResponse {
+pub(super) fn example_status() -> v1::StatusResponse {
     let pool = v1::PoolStatus {
         held_back: 4,
         free_reserved: 0,
@@ -368,7 +368,7 @@ fn the_failover_status_has_remarks_about_sites_and_backup_sets() {
             peak: vec![v1::SetFeature { feature: "cpa".to_owned(), units: 7 }],
         }],
     };
-    let text = failover::text(&failover::FailoverStatus::from(response));
+    let text = failover::text(&failover::FailoverStatus::from(response), false);
     assert_eq!(text, include_str!("golden/failover.txt"));
 }
 
@@ -393,7 +393,7 @@ fn without_a_leader_a_site_whose_nodes_do_not_answer_is_down() {
     let mut status = failover::FailoverStatus::from(response);
     let leaderless = v1::Leaderless { picture_age_ms: 0, voters, needed: 2 };
     status.correct_without_leader(&leaderless.into());
-    let text = failover::text(&status);
+    let text = failover::text(&status, false);
     let row = |site: &str| text.lines().find(|row| row.starts_with(site)).unwrap();
     assert!(row("west").contains("down") && row("east").contains("wait for a leader"), "{text}");
 }

@@ -80,6 +80,28 @@ fn write_production_config(directory: &Path, first_port: u16) -> String {
     file.display().to_string()
 }
 
+#[test]
+fn a_terminal_gets_plain_words_and_a_pipe_the_released_text() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let node = DevelopmentNode::start(temp_dir.path(), &[]);
+    let at_terminal = |command: &str| {
+        let line = format!("LEASEHOLD_ADMIN={} '{PROGRAM}' {command}", node.address("admin"));
+        let output = Command::new("script").args(["-qec", &line, "/dev/null"]).output().unwrap();
+        String::from_utf8(output.stdout).unwrap()
+    };
+    for (command, plain, released) in [
+        ("status", "--details", "FREE AT NODES"),
+        ("node list", "STATE", "EPOCH"),
+        ("events", "node 1 is up", "opened its lease"),
+    ] {
+        let text = at_terminal(command);
+        assert!(text.contains(plain) && !text.contains(released), "{text}");
+        let piped = at_terminal(&format!("{command} | cat"));
+        assert!(piped.contains(released), "{piped}");
+    }
+    assert!(at_terminal("status --details").contains("FREE AT NODES"));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_development_node_grants_at_once_says_what_it_is_and_leaves_nothing_behind() {
     let temp_dir = tempfile::tempdir().unwrap();
@@ -87,7 +109,9 @@ async fn a_development_node_grants_at_once_says_what_it_is_and_leaves_nothing_be
     let [engines, admin, http, dashboard] =
         ["engines", "admin", "http", "dashboard"].map(|listener| node.address(listener));
     assert!(http_request(http, "GET /readyz", "", "").starts_with("HTTP/1.1 200"));
-    json_of(&["checkout", "cpa=2", "--engines", engines]);
+    json_of(&["checkout", "cpa", "--engines", engines]);
+    assert_refused(&["checkout", "cpa=2", "--engines", engines], 1, &["too few units are free"]);
+    json_of(&["checkout", "cpa", "--engines", engines]);
     assert_refused(&["checkout", "cpa", "--engines", engines], 1, &["EXHAUSTED"]);
     assert_eq!(json_of(&["health", "--engines", engines])["nodes"][0]["address"], engines);
     let client = Client::connect(&ClientConfig {

@@ -38,6 +38,13 @@ fn assert_refused(arguments: &[&str], code: i32, expected_texts: &[&str]) {
 }
 
 #[test]
+fn a_mistyped_address_or_option_is_named() {
+    assert_refused(&["status", "--admin=127.0.0.1"], 2, &["Add the port"]);
+    assert_refused(&["status", "--admin=http://127.0.0.1:1"], 2, &["Leave out `http://`"]);
+    assert_refused(&["status", "--json"], 2, &["--output json"]);
+}
+
+#[test]
 fn a_tilde_in_a_variable_is_the_home_directory_or_is_explained() {
     for (path, expected) in [("~/a.pem", "/nowhere/a.pem"), ("~bob/a.pem", "~ is not expanded")] {
         for arguments in [["status", "--admin=127.0.0.1:1"], ["health", "--engines=127.0.0.1:1"]] {

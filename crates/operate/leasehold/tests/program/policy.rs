@@ -30,6 +30,13 @@ fn an_operator_tries_applies_and_removes_a_policy_and_evicts_a_call() {
     let checkout =
         || json_of(&["checkout", "cpa=2", "--tenant=acme", "--wait-ms=5000", "--engines", engines]);
 
+    let early_call = checkout();
+    write("[tenants.acme]\nclients = ['*']\ncap = { cpa = 1 }");
+    let warnings = json_of(&[&apply[..], &["--dry-run"]].concat())["warnings"].to_string();
+    assert!(warnings.contains("acme (2 units of cpa, cap 1)"), "{warnings}");
+    let receipt = early_call["answer"]["granted"]["receipt"].as_str().unwrap();
+    json_of(&["checkin", receipt, "--engines", engines]);
+
     write("[tenants.acme]\nclients = ['*']");
     assert_eq!(json_of(&apply)["unconfirmed_nodes"], json!([]));
     let shown = operate(&["policy", "show"]);

@@ -10,6 +10,8 @@ mod menu;
 mod prose;
 mod table;
 
+use std::collections::BTreeSet;
+
 use askama::Template;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -129,6 +131,7 @@ pub struct Cell {
     /// A second line in small type.
     detail: Option<String>,
     tone: Tone,
+    is_inexact: bool,
     href: Option<String>,
     /// If set, the cell has a bar that is filled to this percentage, in this color.
     bar: Option<(u64, Tone)>,
@@ -244,8 +247,27 @@ impl PageFrame<'_> {
 }
 
 impl Page {
+    /// Of sections with the same note about their age, only the first one shows it.
     pub fn new(title: impl Into<String>, sections: impl IntoIterator<Item = Section>) -> Self {
-        Self { title: title.into(), sections: sections.into_iter().collect() }
+        let mut sections: Vec<Section> = sections.into_iter().collect();
+        let mut ages = BTreeSet::new();
+        for section in &mut sections {
+            section.age.take_if(|age| !ages.insert(age.clone()));
+        }
+        Self { title: title.into(), sections }
+    }
+
+    /// Whether the page needs its one footnote for all figures that are not exact.
+    fn has_inexact_figure(&self) -> bool {
+        self.sections.iter().flat_map(|section| &section.blocks).any(|block| {
+            if let Block::Facts(facts) = block {
+                return facts.iter().any(|(_, cell)| cell.is_inexact);
+            }
+            if let Block::Map(map) = block {
+                return map.sets.iter().any(|set| !set.is_exact);
+            }
+            matches!(block, Block::Table(table) if table.rows.iter().flatten().any(|cell| cell.is_inexact))
+        })
     }
 
     /// Shows `error` at the form field called `name`. Returns its label, if the page has the field.
@@ -378,6 +400,7 @@ impl Button {
 const TIGHT_PERCENT: u64 = 90;
 /// A longer text does not fit into a tile in large type.
 const MAX_FIGURE_BYTES: usize = 14;
+const MAX_UNBROKEN_BYTES: usize = 24;
 
 impl Cell {
     /// A text that is sorted as a number, such as a duration.
@@ -442,6 +465,11 @@ impl Cell {
         self.with_tone(tone)
     }
 
+    /// Unless the figure is exact, it gets a `*`, and the page a footnote.
+    pub fn exact_if(self, is_exact: bool) -> Self {
+        Self { is_inexact: !is_exact, ..self }
+    }
+
     pub fn with_link(self, href: impl Into<String>) -> Self {
         Self { href: Some(href.into()), ..self }
     }
@@ -456,6 +484,11 @@ impl Cell {
 
     fn is_pill(&self) -> bool {
         self.style == CellStyle::Pill
+    }
+
+    /// Whether the text may be broken anywhere, so that it does not push other columns out of view.
+    fn may_wrap(&self) -> bool {
+        self.style == CellStyle::Plain && self.text.len() > MAX_UNBROKEN_BYTES
     }
 
     fn is_long(&self) -> bool {

@@ -32,6 +32,8 @@ pub struct Table {
 pub(super) struct ColumnHeader {
     pub(super) label: String,
     pub(super) is_numeric: bool,
+    /// A phone omits the column.
+    pub(super) is_minor: bool,
     /// The link that sorts by this column.
     pub(super) href: Option<String>,
     /// `ascending` or `descending`, if the table is sorted by this column.
@@ -47,7 +49,8 @@ pub(super) struct Pagination {
 }
 
 impl Table {
-    /// A table that shows all its rows. A header that begins with `#` marks a numeric column.
+    /// A table that shows all its rows. A header that begins with `#` marks a numeric column. A `~`
+    /// before that marks a column that phones omit.
     pub fn new<R: Into<Vec<Cell>>>(
         name: &'static str,
         headers: &[&str],
@@ -248,13 +251,30 @@ impl Table {
 
 impl ColumnHeader {
     fn new(label: &str) -> Self {
+        let is_minor = label.starts_with('~');
+        let label = label.trim_start_matches('~');
         let is_numeric = label.starts_with('#');
         Self {
             label: label.trim_start_matches('#').to_owned(),
             is_numeric,
+            is_minor,
             href: None,
             order: None,
         }
+    }
+
+    pub(super) fn classes(&self, cell: Option<&Cell>) -> String {
+        let classes = [
+            (self.is_numeric, "n"),
+            (self.is_minor, "minor"),
+            (cell.is_some_and(Cell::may_wrap), "wrap"),
+        ];
+        classes
+            .iter()
+            .filter(|(applies, _)| *applies)
+            .map(|(_, class)| *class)
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 }
 

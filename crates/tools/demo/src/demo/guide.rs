@@ -5,7 +5,6 @@ use std::fmt::Write;
 use std::time::Duration;
 
 use super::cluster::Cluster;
-use super::licenses::{HOME_SITE, entitled};
 use super::{Plan, SITES, console, engines, timeline};
 
 /// Time that the demo needs before the engines begin, and for the final check.
@@ -13,27 +12,22 @@ const SETUP_OVERHEAD: Duration = Duration::from_secs(6);
 
 /// Returns the text that the demo prints before it starts the nodes.
 pub(super) fn announcement(plan: &Plan) -> String {
-    let traffic_s = plan.traffic.as_secs();
     let [follower_killed_at, leader_killed_at] = timeline::kill_times(plan.traffic);
     let estimated_s = (timeline::estimated_duration(plan.traffic) + SETUP_OVERHEAD).as_secs();
     let latency_line = plan.round_trip.map_or(String::new(), |round_trip| {
         format!(
-            "\x20 * proxies delay the traffic between sites: a round trip takes {} ms\n",
+            "\x20 * Proxies delay the traffic between sites: a round trip takes {} ms.\n",
             round_trip.as_millis()
         )
     });
     format!(
-        "Leasehold demo: about {estimated_s} s, on this machine alone. What will happen:\n\
-         \x20 * three `leasehold serve` processes, for the sites {}, form a cluster\n{latency_line}\
-         \x20 * a License Node sends the entitlement, with {} features: a license set for all \
-         sites, one for {HOME_SITE}, and a backup set for outages of the other sites\n\
-         \x20 * {} engines make calls of {} to {} s for {traffic_s} s; each asks its own site first\n\
-         \x20 * they use 70, 90 and 100 % of the licenses of three recognizers; a fourth has too few\n\
-         \x20 * after {} s a follower is killed, and after {} s the leader; both are started \
-         again; the License Node stops with the leader, because running nodes don't need it\n\
-         \x20 * a summary follows, with a verdict from the engines' own records. Ctrl-C ends it.\n",
+        "Leasehold demo: about {estimated_s} s, on this machine alone. Ctrl-C ends it.\n\
+         \x20 * The sites {} have one license server each.\n{latency_line}\
+         \x20 * {} engines make phone calls of {} to {} s, and each call needs licenses.\n\
+         \x20 * They use 70, 90 and 100 % of the licenses of three recognizers. A fourth has too few.\n\
+         \x20 * After {} s a site dies, which activates a backup set. After {} s the leader dies.\n\
+         \x20 * The verdict comes from the engines' own records.\n",
         SITES.join(", "),
-        entitled(plan.engines).len(),
         plan.engines,
         engines::MIN_CALL_DURATION.as_secs(),
         engines::MAX_CALL_DURATION.as_secs(),

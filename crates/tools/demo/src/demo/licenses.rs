@@ -32,9 +32,6 @@ const HOME_SET_UNITS: (&str, u64) = (SCARCE_FEATURE, 30);
 /// A feature with too few units, so that some checkouts are denied. Its units move between nodes
 /// all the time.
 pub(super) const SCARCE_FEATURE: &str = "asr.tier4";
-/// The backup set for the other sites: `(feature, units for each 1000 engines)`. Engines need these
-/// units as soon as the set is active, because the feature is scarce.
-const BACKUP_SET_UNITS: (&str, u64) = (SCARCE_FEATURE, 50);
 /// The name of the backup set.
 pub(super) const BACKUP_SET_NAME: &str = "spare";
 /// The name of the floating set.
@@ -95,12 +92,16 @@ pub(super) fn later_order_argument() -> String {
     format!("{FLOATING_SET_NAME}:{feature}=+{units}")
 }
 
-/// Returns the orders that give each recognizer more than twice the units that are in use.
-pub(super) fn ample_order_arguments(engines: usize) -> impl Iterator<Item = String> {
-    LINE_FEATURES.into_iter().chain([SCARCE_FEATURE]).map(move |feature| {
-        let (feature, units) = scale_to_engines((feature, 400), engines);
-        format!("{FLOATING_SET_NAME}:{feature}=+{units}")
-    })
+/// Returns the orders that end all shortages while no site is down. The fullest recognizers get so few
+/// spare units that the loss of a site needs the backup set.
+pub(super) fn spare_order_arguments(engines: usize) -> impl Iterator<Item = String> {
+    let [_, at_90_percent, at_100_percent] = LINE_FEATURES;
+    [(at_90_percent, 20), (at_100_percent, 50), (SCARCE_FEATURE, 400)].into_iter().map(
+        move |units| {
+            let (feature, units) = scale_to_engines(units, engines);
+            format!("{FLOATING_SET_NAME}:{feature}=+{units}")
+        },
+    )
 }
 
 /// Returns the units of the production sets after all orders, by feature. Unlike the backup set's
@@ -128,9 +129,17 @@ pub fn entitled(engines: usize) -> BTreeMap<String, u64> {
 /// these.
 pub(super) fn entitled_with_backup(engines: usize) -> BTreeMap<String, u64> {
     let mut entitled = entitled_after_all_orders(engines);
-    let (feature, units) = scale_to_engines(BACKUP_SET_UNITS, engines);
-    *entitled.entry(feature).or_default() += units;
+    for (feature, units) in backup_set_units(engines) {
+        *entitled.entry(feature.to_owned()).or_default() += units;
+    }
     entitled
+}
+
+/// The backup set has a site's share of each recognizer. The other features have enough to spare.
+fn backup_set_units(engines: usize) -> impl Iterator<Item = (&'static str, u64)> {
+    let entitled = entitled(engines);
+    let recognizers = LINE_FEATURES.into_iter().chain([SCARCE_FEATURE]);
+    recognizers.map(move |feature| (feature, entitled[feature].div_ceil(SITES.len() as u64)))
 }
 
 /// Returns the units that all sites may use from the start, by feature.
@@ -188,13 +197,12 @@ fn pick_feature(profiles: &'static [FeatureProfile], rng: &mut SeededRng) -> &'s
 pub fn sets(engines: usize) -> anyhow::Result<Vec<LicenseSet>> {
     let floating = floating_set_units(engines);
     let (home_feature, home_units) = scale_to_engines(HOME_SET_UNITS, engines);
-    let (backup_feature, backup_units) = scale_to_engines(BACKUP_SET_UNITS, engines);
     let covers: Vec<&str> = SITES.into_iter().filter(|site| *site != HOME_SITE).collect();
     let floating_units = floating.iter().map(|(feature, units)| (feature.as_str(), *units));
     Ok(vec![
         production_set(FLOATING_SET_NAME, None, floating_units)?,
         production_set(HOME_SITE, Some(HOME_SITE), [(home_feature.as_str(), home_units)])?,
-        backup_set(BACKUP_SET_NAME, &covers, [(backup_feature.as_str(), backup_units)])?,
+        backup_set(BACKUP_SET_NAME, &covers, backup_set_units(engines))?,
     ])
 }
 

@@ -111,7 +111,7 @@ pub async fn run_and_report(
     };
     match report {
         Ok(report) => {
-            screen.note(&report.text())?;
+            screen.note(&if screen.shows_details() { report.text() } else { report.story() })?;
             if plan.keep {
                 tokio::select! {
                     biased;
@@ -183,7 +183,7 @@ async fn hand_over(
     screen: &mut Screen,
 ) -> anyhow::Result<Infallible> {
     // A lasting shortage would keep the dashboard red, and hide what a failover does.
-    for (number, units) in (1..).zip(licenses::ample_order_arguments(plan.engines)) {
+    for (number, units) in (1..).zip(licenses::spare_order_arguments(plan.engines)) {
         cluster.vendor.order_units(&format!("spare units {number}"), &units)?;
     }
     cluster.command(0, &["cloud", "sync"]).await?;
@@ -209,8 +209,13 @@ async fn run_scenario(
     timeline.run_timeline(plan.traffic).await?;
     engines.hang_up();
     timeline.wait_until_settled().await?;
-    let TimelineResults { outages, moved, backup_activity, later_order_at_ms } =
-        timeline.into_results();
+    let TimelineResults {
+        outages,
+        moved,
+        backup_activity,
+        most_backup_units_in_use,
+        later_order_at_ms,
+    } = timeline.into_results();
     draws.finish().await;
     engines.finish().await;
     // This copy is taken before the final check, which uses all units at the same time.
@@ -242,7 +247,7 @@ async fn run_scenario(
         draws: &draws.recorded(),
         not_free_again,
     });
-    Ok(DemoReport { summary, denied_needlessly })
+    Ok(DemoReport { summary, denied_needlessly, most_backup_units_in_use })
 }
 
 fn start_engines(

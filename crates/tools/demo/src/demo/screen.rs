@@ -19,6 +19,7 @@ use leasehold_proto::v1;
 pub struct Screen {
     out: Box<dyn Write + Send>,
     is_terminal: bool,
+    shows_details: bool,
     /// How many lines of the terminal the table takes. The next output replaces them.
     lines_drawn: usize,
     /// If the output is not a terminal: the time of the next plain line, counted like
@@ -95,7 +96,23 @@ impl Screen {
     }
 
     fn new(out: Box<dyn Write + Send>, is_terminal: bool) -> Self {
-        Self { out, is_terminal, lines_drawn: 0, next_line_at: Duration::ZERO }
+        Self {
+            out,
+            is_terminal,
+            shows_details: false,
+            lines_drawn: 0,
+            next_line_at: Duration::ZERO,
+        }
+    }
+
+    /// With details, the screen has every event, the ledger's columns and all measurements.
+    #[must_use]
+    pub fn with_details(self, shows_details: bool) -> Self {
+        Self { shows_details, ..self }
+    }
+
+    pub(super) fn shows_details(&self) -> bool {
+        self.shows_details
     }
 
     /// Prints a note that stays. The table is redrawn below it.
@@ -114,13 +131,15 @@ impl Screen {
     /// If the output can't be written.
     pub fn draw(&mut self, frame: &Frame<'_>) -> io::Result<()> {
         if !self.is_terminal {
-            if frame.elapsed < self.next_line_at {
+            if frame.elapsed < self.next_line_at || frame.running == 0 {
                 return Ok(());
             }
             self.next_line_at = frame.elapsed + PLAIN_LINE_INTERVAL;
             return self.note(&format!("{}; {}", headline(frame), sites_in_a_line(frame)));
         }
-        let text = format!("{}\n\n{}\n{}", headline(frame), sites_table(frame), pools_table(frame));
+        let tables = [sites_table(frame), pools_table(frame)]
+            .map(|columns| table(&columns, self.shows_details));
+        let text = format!("{}\n\n{}", headline(frame), tables.join("\n"));
         self.clear()?;
         self.lines_drawn = text.lines().count();
         self.out.write_all(text.as_bytes())?;
@@ -151,10 +170,8 @@ const MIN_TERMINAL_COLUMNS: u16 = 90;
 
 fn headline(frame: &Frame<'_>) -> String {
     let Frame { elapsed, running, ended, denied, lost, .. } = frame;
-    let frozen: u64 = frame.sites.iter().map(|row| row.frozen).sum();
     format!(
-        "{:>4} s  {running:>4} calls run, {ended} ended, {denied} denied, {lost} lost; {frozen} \
-         units frozen",
+        "{:>4} s  {running:>4} calls run, {ended} ended, {denied} denied, {lost} lost",
         elapsed.as_secs()
     )
 }
@@ -166,34 +183,47 @@ fn sites_in_a_line(frame: &Frame<'_>) -> String {
     descriptions.collect::<Vec<_>>().join(", ")
 }
 
-fn sites_table(frame: &Frame<'_>) -> String {
-    let numeric_headers = ["CALLS", "CHECKOUTS", "UNITS LENT", "IN USE", "FREE", "FROZEN"];
-    let headers = [&["SITE", "NODE", "ROLE"][..], &numeric_headers].concat();
-    let mut table = new_table(&headers, &numeric_headers);
-    let or_dash = |value: Option<u64>| value.map_or("-".to_owned(), |value| value.to_string());
-    for row in &frame.sites {
-        table.add_row([
-            row.site.clone(),
-            row.node.clone(),
-            row.role.to_string(),
-            row.calls.to_string(),
-            or_dash(row.checkouts),
-            row.lent.to_string(),
-            or_dash(row.in_use),
-            or_dash(row.in_use.map(|in_use| row.lent.saturating_sub(in_use))),
-            row.frozen.to_string(),
-        ]);
+/// A column's header and cells. As in the dashboard's tables, `#` marks numbers, and `~` a detail.
+type Column = (&'static str, Vec<String>);
+
+fn table(columns: &[Column], shows_details: bool) -> String {
+    let shown: Vec<_> =
+        columns.iter().filter(|(header, _)| shows_details || !header.starts_with('~')).collect();
+    let headers: Vec<_> =
+        shown.iter().map(|(header, _)| header.trim_start_matches(['~', '#'])).collect();
+    let numeric = shown.iter().zip(&headers).filter(|((marked, _), _)| marked.contains('#'));
+    let mut table = new_table(&headers, &numeric.map(|(_, header)| *header).collect::<Vec<_>>());
+    for row in 0..shown.first().map_or(0, |(_, cells)| cells.len()) {
+        table.add_row(shown.iter().map(|(_, cells)| &cells[row]));
     }
     render_table(&table)
+}
+
+fn sites_table(frame: &Frame<'_>) -> Vec<Column> {
+    let column = |cell: fn(&SiteRow) -> String| frame.sites.iter().map(cell).collect();
+    vec![
+        ("SITE", column(|row| row.site.clone())),
+        ("NODE", column(|row| row.node.clone())),
+        ("STATE", column(|row| row.role.to_string())),
+        ("#SITE'S CALLS", column(|row| row.calls.to_string())),
+        ("#SERVED HERE", column(|row| or_dash(row.checkouts))),
+        ("~#UNITS LENT", column(|row| row.lent.to_string())),
+        ("~#IN USE", column(|row| or_dash(row.in_use))),
+        ("~#FROZEN", column(|row| row.frozen.to_string())),
+    ]
+}
+
+fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or("-".to_owned(), |value| value.to_string())
 }
 
 impl fmt::Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Role::Leader => "leader",
-            Role::Follower => "follower",
+            Role::Follower => "up",
             Role::NotReady => "not ready",
-            Role::Silent => "silent",
+            Role::Silent => "no answer",
             Role::Down => "DOWN",
         })
     }
@@ -205,40 +235,43 @@ struct LedgerFeatureTotals {
     allocated: u64,
     reserve: i64,
     frozen: u64,
+    backup_in_use: u64,
 }
 
 /// Returns a table with one row per feature. A feature may be in several license sets (bundles of
 /// licenses). The status has one *pool* for each of them, and the row adds these pools up.
-fn pools_table(frame: &Frame<'_>) -> String {
+fn pools_table(frame: &Frame<'_>) -> Vec<Column> {
     let mut totals_by_feature: BTreeMap<&str, LedgerFeatureTotals> = BTreeMap::new();
     for pool in frame.status.iter().flat_map(|status| &status.pools) {
         let totals = totals_by_feature.entry(&pool.feature).or_default();
         totals.allocated += pool.lent;
         totals.reserve += pool.reserve;
         totals.frozen += pool.frozen;
+        totals.backup_in_use += if pool.kind() == v1::SetKind::Backup { pool.in_use } else { 0 };
     }
-    // The last column shows a bar and has no heading.
-    let numeric_headers = ["ENTITLED", "ENGINES USE", "LENT", "RESERVE", "FROZEN", "DENIED"];
-    let headers = [&["FEATURE"][..], &numeric_headers, &[""]].concat();
-    let mut table = new_table(&headers, &numeric_headers);
-    let count_for =
-        |map: &BTreeMap<String, u64>, feature: &str| map.get(feature).copied().unwrap_or(0);
-    for (feature, entitled) in frame.entitled {
-        let in_use = count_for(frame.in_use, feature);
-        let ledger = totals_by_feature.get(feature.as_str());
-        let or_unknown = |value: Option<String>| value.unwrap_or_else(|| "?".to_owned());
-        table.add_row([
-            feature.clone(),
-            entitled.to_string(),
-            in_use.to_string(),
-            or_unknown(ledger.map(|ledger| ledger.allocated.to_string())),
-            or_unknown(ledger.map(|ledger| ledger.reserve.to_string())),
-            or_unknown(ledger.map(|ledger| ledger.frozen.to_string())),
-            count_for(frame.denied_by_feature, feature).to_string(),
-            usage_bar(in_use, *entitled),
-        ]);
-    }
-    render_table(&table)
+    let features = || frame.entitled.keys();
+    let count = |map: &BTreeMap<String, u64>, feature: &str| map.get(feature).copied().unwrap_or(0);
+    let counts = |map| features().map(|feature| count(map, feature).to_string()).collect();
+    let ledger = |cell: fn(&LedgerFeatureTotals) -> String| {
+        features()
+            .map(|feature| or_dash(totals_by_feature.get(feature.as_str()).map(cell)))
+            .collect()
+    };
+    let bars = frame
+        .entitled
+        .iter()
+        .map(|(feature, units)| usage_bar(count(frame.in_use, feature), *units));
+    vec![
+        ("FEATURE", features().cloned().collect()),
+        ("#ENTITLED", counts(frame.entitled)),
+        ("#IN USE", counts(frame.in_use)),
+        ("#BACKUP", ledger(|totals| totals.backup_in_use.to_string())),
+        ("~#LENT", ledger(|totals| totals.allocated.to_string())),
+        ("~#RESERVE", ledger(|totals| totals.reserve.to_string())),
+        ("#FROZEN", ledger(|totals| totals.frozen.to_string())),
+        ("#DENIED", counts(frame.denied_by_feature)),
+        ("", bars.collect()),
+    ]
 }
 
 const BAR_CELLS: u64 = 20;
@@ -316,7 +349,7 @@ mod tests {
     fn without_a_terminal_the_screen_prints_a_plain_line_every_few_seconds() {
         assert_eq!(
             draw_twice(false),
-            "   0 s     5 calls run, 7 ended, 0 denied, 0 lost; 0 units frozen; east-1 DOWN\n"
+            "   0 s     5 calls run, 7 ended, 0 denied, 0 lost; east-1 DOWN\n"
         );
     }
 }

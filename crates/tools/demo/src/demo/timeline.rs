@@ -12,6 +12,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use leasehold_display::describe_event;
 use leasehold_proto::v1;
 use serde::Serialize;
 use tokio::time::MissedTickBehavior;
@@ -20,7 +21,7 @@ use super::backup_activity::Relief;
 use super::cluster::Cluster;
 use super::draws::{self, DrawProbes};
 use super::engines::Engines;
-use super::licenses::{HOME_SITE, LATER_ORDER, later_order_argument};
+use super::licenses::{BACKUP_SET_NAME, HOME_SITE, LATER_ORDER, later_order_argument};
 use super::observer::{
     ClusterObservation, ClusterObserver, MovedCalls, node_id_at, own_node_status,
 };
@@ -67,6 +68,7 @@ pub(super) struct DemoTimeline<'a> {
     outages: Vec<NodeOutage>,
     /// When the backup set was active. The type `Relief` records that.
     backup_activity: Relief,
+    most_backup_units_in_use: u64,
     later_order_at_ms: u64,
     started_at: Instant,
     /// The index of the leader that the screen has named last.
@@ -82,6 +84,7 @@ pub(super) struct TimelineResults {
     /// How many running phone calls moved their checkout to another node.
     pub(super) moved: MovedCalls,
     pub(super) backup_activity: Relief,
+    pub(super) most_backup_units_in_use: u64,
     pub(super) later_order_at_ms: u64,
 }
 
@@ -108,10 +111,21 @@ const FOLLOWER_DOWNTIME: Duration = Duration::from_secs(20);
 /// How long the killed leader stays down. It runs again before its lease ends.
 const LEADER_DOWNTIME: Duration = Duration::from_secs(4);
 
+/// Calls go on for this long after the kills. If they ran while the backup set drains, they would move
+/// to production units, and the demo would have to wait another 30 s for the units that they leave.
+const CALM_END: Duration = Duration::from_secs(11);
+/// A shorter demo needs all its time for the kills.
+const SHORTEST_FULL_STORY: Duration = Duration::from_secs(51);
+/// The events that the screen shows without `--details`.
+const STORY_EVENTS: [&str; 6] =
+    ["site.down", "site.up", "set.activated", "set.draining", "set.standing-by", "units.thawed"];
+
 /// Returns the times at which the follower and the leader are killed. The follower runs again
 /// before the leader is killed.
 pub(super) fn kill_times(traffic_duration: Duration) -> [Duration; 2] {
-    [traffic_duration / 4, traffic_duration * 3 / 4]
+    let kills_within =
+        traffic_duration.saturating_sub(CALM_END).max(traffic_duration.min(SHORTEST_FULL_STORY));
+    [kills_within / 4, kills_within * 3 / 4]
 }
 
 /// Returns the actions in their order. In a short demo, the killed nodes stay down for a shorter
@@ -163,6 +177,7 @@ impl<'a> DemoTimeline<'a> {
             observer: ClusterObserver::default(),
             outages: Vec::new(),
             backup_activity: Relief::default(),
+            most_backup_units_in_use: 0,
             later_order_at_ms: 0,
             started_at: Instant::now(),
             leader: None,
@@ -204,15 +219,20 @@ impl<'a> DemoTimeline<'a> {
     }
 
     /// Keeps observing while the engines end their calls, until no unit is frozen and the backup
-    /// set is on standby. Gives up [`MAX_RECOVERY_MS`] after the last restart.
+    /// set is on standby. Gives up after [`MAX_RECOVERY_MS`].
     pub(super) async fn wait_until_settled(&mut self) -> anyhow::Result<()> {
         self.print_message(
-            "The engines end their calls. When no unit is frozen, all units are checked out again.",
+            "the calls end; once the killed nodes' units are back, a check takes every license",
         )?;
         let started_ms = self.outages.iter().map(|outage| outage.started_ms).max().unwrap_or(0);
+        let hung_up_ms = self.engines.clock.now();
         let mut ticks = tokio::time::interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        while self.engines.clock.now() < started_ms + MAX_RECOVERY_MS {
+        // Frozen units count from the last restart, and those of the backup set from the last call.
+        let since_ms = |is_backup_in_use| if is_backup_in_use { hung_up_ms } else { started_ms };
+        while self.engines.clock.now()
+            < since_ms(self.backup_activity.is_in_use()) + MAX_RECOVERY_MS
+        {
             ticks.tick().await;
             if self.observe().await?.frozen_units() == Some(0) && !self.backup_activity.is_in_use()
             {
@@ -228,6 +248,7 @@ impl<'a> DemoTimeline<'a> {
             outages: self.outages,
             moved,
             backup_activity: self.backup_activity,
+            most_backup_units_in_use: self.most_backup_units_in_use,
             later_order_at_ms: self.later_order_at_ms,
         }
     }
@@ -288,10 +309,9 @@ impl<'a> DemoTimeline<'a> {
         self.draw_probes.start_probe(survivor, at_a_kill);
         let node = self.cluster.nodes()[index].name.clone();
         let was_leader = observation.leader() == Some(index);
-        let role_text = if was_leader { "the leader" } else { "a follower" };
+        let role = if was_leader { ", the leader," } else { "" };
         self.print_message(&format!(
-            "{node}, {role_text}, is killed (SIGKILL) while {calls_running} calls run, \
-             {calls_at_its_site} of them of its own site's engines"
+            "{node}{role} is killed (SIGKILL) while its site has {calls_at_its_site} of the {calls_running} running calls"
         ))?;
         let units_in_use_elsewhere = observation.in_use_elsewhere(index);
         self.outages.push(NodeOutage {
@@ -314,7 +334,7 @@ impl<'a> DemoTimeline<'a> {
         outage.started_ms = self.engines.clock.now();
         let index = outage.site;
         let text = format!(
-            "{} is started again; {} calls of its site's engines run with licenses of other sites",
+            "{} is started again; {} calls of its site run at other sites",
             outage.node,
             self.engines.running_at(index)
         );
@@ -336,6 +356,9 @@ impl<'a> DemoTimeline<'a> {
             outage.most_in_use_elsewhere = outage.most_in_use_elsewhere.max(elsewhere);
         }
         self.backup_activity.record(&observation, self.engines.clock.now());
+        let pools = observation.newest_status().into_iter().flat_map(|status| &status.pools);
+        let in_use = pools.filter(|pool| pool.set == BACKUP_SET_NAME).map(|pool| pool.in_use).sum();
+        self.most_backup_units_in_use = self.most_backup_units_in_use.max(in_use);
         self.print_events(&observation)?;
         self.update_screen(&observation)?;
         Ok(observation)
@@ -344,17 +367,17 @@ impl<'a> DemoTimeline<'a> {
     /// Prints the cluster's new events, and a change of leader.
     fn print_events(&mut self, observation: &ClusterObservation) -> anyhow::Result<()> {
         for event in &observation.events {
-            self.print_message(&self.with_node_names(&event.text))?;
+            if self.screen.shows_details() {
+                self.print_message(&self.with_node_names(&event.text))?;
+            } else if STORY_EVENTS.contains(&event.kind.as_str()) {
+                self.print_message(&self.with_node_names(&plain_event_text(event.clone())))?;
+            }
         }
         let leader = observation.leader();
         if let Some(index) = leader
             && leader != self.leader
         {
-            let term = observation.newest_status().map_or(0, |status| status.term);
-            self.print_message(&format!(
-                "{} leads now, in term {term}",
-                self.cluster.nodes()[index].name
-            ))?;
+            self.print_message(&format!("{} is the new leader", self.cluster.nodes()[index].name))?;
             self.leader = leader;
         }
         Ok(())
@@ -440,6 +463,17 @@ impl<'a> DemoTimeline<'a> {
             frozen: cluster_view.map_or(0, |node| node.units_frozen),
         }
     }
+}
+
+fn plain_event_text(v1::Event { kind, text, node_id, site, set, .. }: v1::Event) -> String {
+    describe_event(&leasehold_wire::v1::Event {
+        kind,
+        text,
+        node_id,
+        site,
+        set,
+        ..Default::default()
+    })
 }
 
 #[cfg(test)]

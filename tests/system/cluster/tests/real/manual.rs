@@ -24,10 +24,13 @@ const PAGES_AFTER_TUTORIAL: [&[&str]; 2] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_tutorial_leads_to_three_nodes_and_warns_of_day_60() {
+async fn the_tutorial_warns_of_day_60_and_ends_with_a_call_that_survives_its_node() {
     let (stdout, prefixes) = run_pages(&[TUTORIAL]).await;
     assert!(stdout.contains("stops granting after 60 days"), "`sign` says nothing: {stdout}");
     assert!(stdout.contains("stops granting licenses in 60 days"), "nor `install`: {stdout}");
+    for text in ["Site site-1 is down", "the call still runs\n"] {
+        assert!(stdout.contains(text), "{text}: {stdout}");
+    }
     for (node, site) in [(1, "site-1"), (2, "site-2"), (3, "site-3")] {
         let endpoint_line = format!("  {}1{node} ({site})\n", prefixes[0]);
         assert!(stdout.contains(&endpoint_line), "engines don't learn node {node}: {stdout}");

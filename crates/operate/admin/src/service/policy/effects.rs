@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use leasehold_display::format_list;
 use leasehold_history::tenant_query::CapHistory;
 use leasehold_ledger::Ledger;
-use leasehold_ledger::id::{ClientId, PoolId, TenantId};
+use leasehold_ledger::id::{ClientId, FeatureId, PoolId, TenantId};
 use leasehold_ledger::policy::{ActivePolicy, Cap};
 use leasehold_node::actors::history::tenants::days_above_caps;
 use leasehold_node::actors::node_context::NodeContext;
@@ -34,6 +35,7 @@ pub(super) async fn predict(
         },
     );
     warnings.extend(comparison.warnings(&history.shared_peaks));
+    warnings.extend(unassigned_calls_warning(before, after, &found));
     let in_use = units_by_cap(after, &found);
     let name_of = |id: TenantId| after.tenants().get(&id).map(|tenant| tenant.name.to_string());
     let rows = new_caps.into_iter().enumerate().map(|(index, (pool, cap))| {
@@ -64,6 +66,39 @@ pub(super) fn new_tenants_warning(before: &ActivePolicy, after: &ActivePolicy) -
     let text = "new tenants have no history, and calls that named them so far belong to their \
                 clients' default tenants. To measure a tenant's use, first apply it without caps";
     after.caps().values().any(|cap| before.rules(cap.tenant).is_none()).then(|| text.to_owned())
+}
+
+/// Nodes don't record the name of a tenant that the policy lacks. So running calls may belong to a new one.
+fn unassigned_calls_warning(
+    before: &ActivePolicy,
+    after: &ActivePolicy,
+    found: &ClusterCalls,
+) -> Option<String> {
+    let mut unassigned: BTreeMap<&FeatureId, u64> = BTreeMap::new();
+    for (&(tenant, client), group) in &found.groups {
+        if tenant_under(after, tenant, client) == TenantId::DEFAULT {
+            for (feature, units) in &group.running.units {
+                *unassigned.entry(feature).or_default() += units;
+            }
+        }
+    }
+    let of_new_tenants = after.caps().iter().filter(|(_, cap)| before.rules(cap.tenant).is_none());
+    let below = of_new_tenants.filter(|(_, cap)| cap.tenant != TenantId::DEFAULT).filter_map(
+        |(pool, cap)| {
+            let counted = unassigned
+                .iter()
+                .filter(|(feature, _)| after.permit_pool(cap.tenant, feature) == Some(*pool));
+            let units: u64 = counted.map(|(_, units)| *units).sum();
+            let tenant = &after.tenants().get(&cap.tenant)?.name;
+            (units > cap.units.get()).then(|| {
+                format!("{tenant} ({units} units of {}, cap {})", cap.features, cap.units.get())
+            })
+        },
+    );
+    let below = format_list(below);
+    (!below.is_empty()).then(|| {
+        format!("running calls without a tenant may be above the caps of new tenants: {below}")
+    })
 }
 
 /// Matches the calls that are older than their `max_duration` under `policy`.

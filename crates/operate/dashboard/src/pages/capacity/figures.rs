@@ -14,7 +14,7 @@ use crate::view::chart::{format_bought, format_in, peak, zone_name};
 pub(super) const COLUMNS: [&str; 6] = [
     "#Bought then",
     "#Peak",
-    "#Peak of bought",
+    "~#Peak of bought",
     "#Went without",
     "#For lack of units",
     "#More units (estimate)",
@@ -112,26 +112,13 @@ impl CapacityFigures {
                 days => cell.with_detail(format!("not known for {}", format_count(days, "day"))),
             }
         });
-        // One restart of a node makes a month's counts inexact, and a bare `?` would say too little.
-        let none_seen = |count: u64, cell: Option<Cell>| {
-            let is_inexact = self.went_without.is_some_and(|calls| !calls.is_exact);
-            let is_recorded = self.bought.is_some_and(|units| units.is_complete);
-            if count == 0 && is_inexact && is_recorded {
-                "none seen".into()
-            } else {
-                Cell::from(cell)
-            }
-        };
         [
             bought.into(),
             self.peak.into(),
             self.peak_percent.map(|percent| Cell::bar(percent, self.peak_tone())).into(),
-            none_seen(
-                self.went_without.map_or(0, |calls| calls.count),
-                self.went_without.map(calls_cell),
-            ),
-            none_seen(self.shortage.callers, self.short_callers().map(calls_cell)),
-            none_seen(self.shortage.callers, missing),
+            self.went_without.map(calls_cell).into(),
+            self.short_callers().map(calls_cell).into(),
+            missing.into(),
         ]
     }
 }
@@ -180,7 +167,7 @@ mod tests {
     fn what_an_older_release_did_not_record_is_not_shown_as_zero() {
         let days = [day(10, None, 9), day(5, Some(20), 0)];
         assert_eq!(texts(&days[..1]), ["–", "10", "–", "9", "–", "–"]);
-        assert_eq!(texts(&days)[4..], ["?", "–"]);
+        assert_eq!(texts(&days)[4..], ["0", "–"]);
         let line = csv_line(&days[0], &TimeZone::UTC);
         assert_eq!(line, "1970-01-01,UTC,'1e5,,,10,9,true,,false,,,100\r\n");
     }

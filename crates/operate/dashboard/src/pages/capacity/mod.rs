@@ -19,8 +19,8 @@ use leasehold_wire::v1::{self, HistoryDetail, HistoryStep};
 use month::Month;
 use tonic::Status;
 
+use super::PageContext;
 use super::history::{FeatureHistory, format_instant, is_recorded, known_percent};
-use super::{PageContext, inexact_count_note};
 use crate::view::chart::{format_in, zone_name};
 use crate::view::result_section;
 
@@ -178,7 +178,6 @@ fn summary_blocks(
     });
     let headers = [&["Feature"], &COLUMNS[..], &["#Bought today"]].concat();
     blocks.push(Block::Table(Table::new("capacity", &headers, rows)));
-    blocks.extend(inexact_count_note(counts()));
     blocks
 }
 

@@ -71,7 +71,6 @@ fn now_blocks(
     if !features.is_empty() {
         blocks.push(paged(context, Table::new("features", &["Feature", "#In use"], rows)));
     }
-    blocks.extend(exactness.note());
     let filter = ("tenant", tenant.name.as_str());
     blocks.push(Block::Buttons(vec![
         Button::link(

@@ -177,7 +177,6 @@ fn list_section(context: &PageContext, response: &v1::ListTenantsResponse, page:
     let mut blocks = vec![context.query_form(fields, "Show")];
     blocks.extend(context.silent_nodes_notice(&response.silent_nodes));
     blocks.push(Block::Table(table));
-    blocks.extend(exactness.note());
     blocks.push(Block::Note(format!(
         "Idle units are reserved but not in use. Frozen permits are the part of a cap that failed or \
          isolated nodes hold. {DENIALS_NOTE}"
@@ -216,9 +215,7 @@ fn cap_share_cell(cap: &v1::TenantCap, exactness: Exactness) -> Cell {
     if cap.units == 0 {
         return "blocked".into();
     }
-    let mut cell = Cell::percentage(cap.in_use, cap.units);
-    cell.text = marked(cell.text, cap.in_use, exactness.of_use).text;
-    cell
+    Cell::percentage(cap.in_use, cap.units).exact_if(exactness.of_use)
 }
 
 fn reserved_cell(reserved: u64, wanted: u64) -> Cell {
@@ -243,7 +240,7 @@ fn denials_cell(denials: &[v1::RuleDenials], exactness: Exactness) -> Cell {
 
 fn oldest_call_cell(tenant: &v1::TenantStatus, exactness: Exactness) -> Cell {
     let age = tenant.oldest_call_ms.map_or("none".to_owned(), format_rough_duration);
-    marked(age, tenant.oldest_call_ms.unwrap_or(0), exactness.of_use)
+    Cell::with_sort_key(age, tenant.oldest_call_ms.unwrap_or(0)).exact_if(exactness.of_use)
 }
 
 fn short_reservations_section(
@@ -264,7 +261,7 @@ fn short_reservations_section(
     (!short.is_empty()).then(|| Section::new("Short reservations", [table]))
 }
 
-/// Which numbers of a response are exact. The others get a `?`.
+/// Which numbers of a response are exact.
 #[derive(Clone, Copy)]
 struct Exactness {
     of_use: bool,
@@ -280,27 +277,12 @@ impl Exactness {
     }
 
     fn use_cell(self, units: u64) -> Cell {
-        marked(units.to_string(), units, self.of_use)
+        Cell::from(units).exact_if(self.of_use)
     }
 
     fn denial_cell(self, count: u64) -> Cell {
-        marked(count.to_string(), count, self.of_denials)
+        Cell::from(count).exact_if(self.of_denials)
     }
-
-    fn note(self) -> Option<Block> {
-        let text =
-            "A number with ? is not exact, because reports of a node or the leader are missing.";
-        (!self.of_use || !self.of_denials).then(|| Block::Note(text.to_owned()))
-    }
-}
-
-fn marked(text: String, number: u64, is_exact: bool) -> Cell {
-    let text = match (is_exact, number) {
-        (true, _) => text,
-        (false, 0) => "?".to_owned(),
-        (false, _) => text + "?",
-    };
-    Cell::with_sort_key(text, number)
 }
 
 fn sum(numbers: impl Iterator<Item = u64>) -> u64 {

@@ -12,6 +12,7 @@
 
 mod outage;
 mod over_issue;
+mod story;
 mod text;
 
 use std::collections::BTreeMap;
@@ -38,6 +39,8 @@ pub struct DemoReport {
     #[serde(flatten)]
     pub summary: Summary,
     pub denied_needlessly: NeedlessDenials,
+    /// The peak of the backup set's units in calls, as the nodes reported it.
+    pub most_backup_units_in_use: u64,
 }
 
 /// All results on which the verdict is based.
@@ -195,6 +198,8 @@ fn micros(duration: Duration) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use leasehold_local_cluster::loads::DenialsByLoad;
+
     use super::*;
 
     fn granted(site: usize, asked_ms: u64, granted_ms: u64) -> GrantedCheckout {
@@ -272,6 +277,34 @@ mod tests {
         assert_eq!(summary.in_round_trips(summary.draw_longest_ms), "7 ms (2.3 round trips)");
         assert!(summary.is_good, "{}", summary.text());
         assert!(summary.text().ends_with("no unit was over-issued.\n"), "{}", summary.text());
+    }
+
+    #[test]
+    fn a_good_demo_ends_with_a_short_story_and_a_bad_one_with_its_measurements() {
+        let story = |counts: &CallCounts| {
+            let by_load = DenialsByLoad::count([""; 3], &[], &[], &..);
+            let denied_needlessly = NeedlessDenials { callers: 5, unexcused: 1, by_load };
+            DemoReport {
+                summary: summary(counts, &[], &[]),
+                denied_needlessly,
+                most_backup_units_in_use: 0,
+            }
+            .story()
+        };
+        let denied = BTreeMap::from([("EXHAUSTED".to_owned(), 7)]);
+        let good = story(&CallCounts { denied, ..good_counts() });
+        for part in [
+            "7 did not",
+            "2 because all licenses",
+            "4 because the idle",
+            "1 because no node",
+            "Verdict: good",
+        ] {
+            assert!(good.contains(part), "{part}: {good}");
+        }
+        assert!(good.lines().count() <= 14 && good.lines().all(|line| line.len() <= 100), "{good}");
+        let bad = story(&CallCounts { lost: 1, ..good_counts() });
+        assert!(bad.contains("a draw took") && !bad.contains("continued"), "{bad}");
     }
 
     #[test]

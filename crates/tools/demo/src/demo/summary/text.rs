@@ -1,4 +1,4 @@
-//! The demo's final report as text for people.
+//! The demo's measurements as text, for `--details` and after a bad verdict.
 
 use std::collections::BTreeMap;
 
@@ -146,7 +146,7 @@ impl Summary {
         rendered.lines().map(|line| format!("  {line}\n")).collect()
     }
 
-    fn verdict_text(&self) -> String {
+    pub(super) fn verdict_text(&self) -> String {
         if self.is_good {
             return "Verdict: good. No running call was lost, no unit was over-issued.".to_owned();
         }
@@ -194,7 +194,7 @@ fn format_us_as_ms(us: u64) -> String {
     format!("{}.{:02} ms", us / 1_000, us % 1_000 / 10)
 }
 
-fn format_ms_or_seconds(ms: u64) -> String {
+pub(super) fn format_ms_or_seconds(ms: u64) -> String {
     if ms < 1_000 { format!("{ms} ms") } else { format_seconds(ms) }
 }
 

@@ -8,10 +8,11 @@ use crate::overview::ClusterOverview;
 
 /// Running checkouts, by the site of the engine and the site of the node. No count is 0. An engine
 /// that states no site counts at the site of its node.
-pub(crate) struct CheckoutFlows<'a>(pub(super) BTreeMap<(&'a str, &'a str), u64>);
+#[derive(Debug)]
+pub struct CheckoutFlows<'a>(pub BTreeMap<(&'a str, &'a str), u64>);
 
 impl<'a> CheckoutFlows<'a> {
-    pub(crate) fn new(overview: &'a ClusterOverview) -> Self {
+    pub fn new(overview: &'a ClusterOverview) -> Self {
         let mut flows: BTreeMap<(&str, &str), u64> = BTreeMap::new();
         // The last report of a silent node would count calls that have moved on since.
         for node in overview.nodes().filter(|node| node.lease() == LeaseState::Live) {
@@ -28,13 +29,13 @@ impl<'a> CheckoutFlows<'a> {
     }
 
     /// The other sites that serve engines of `site`.
-    pub(crate) fn leaving(&self, site: &str) -> impl Iterator<Item = (&'a str, u64)> {
+    pub fn leaving(&self, site: &str) -> impl Iterator<Item = (&'a str, u64)> {
         let flows = self.0.iter().filter(move |((from, to), _)| *from == site && from != to);
         flows.map(|((_, to), count)| (*to, *count))
     }
 
     /// The other sites whose engines `site` serves.
-    pub(super) fn arriving(&self, site: &str) -> impl Iterator<Item = (&'a str, u64)> {
+    pub fn arriving(&self, site: &str) -> impl Iterator<Item = (&'a str, u64)> {
         let flows = self.0.iter().filter(move |((from, to), _)| *to == site && from != to);
         flows.map(|((from, _), count)| (*from, *count))
     }

@@ -1,28 +1,23 @@
-//! Groups concerns into *incidents*, so that one cause makes one card on the overview.
+//! Groups concerns into *incidents*, so that one cause makes one entry on the screen.
 //!
 //! A dead site raises concerns about the site, each of its nodes, the backup set and the quorum. They
 //! have the same [`Subject`]. The first one names the incident, and the others are its details.
 
-mod timeline;
-
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use leasehold_pages::Concern;
-use leasehold_pages::incident::Incident;
 use leasehold_wire::v1::{self, LeaseState, WarningKind};
-pub(crate) use timeline::timeline;
 
-use crate::concerns::mentioned_backup_sets;
-use crate::overview::ClusterOverview;
+use crate::concerns::{collect_all, mentioned_backup_sets};
+use crate::{ClusterOverview, Concern};
 
-/// More details or buttons would make one card fill the screen.
+/// More details or steps would make one incident fill the screen.
 const MAX_DETAILS: usize = 8;
-const MAX_BUTTONS: usize = 8;
+const MAX_STEPS: usize = 8;
 
 /// What a concern is about.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Subject {
+pub enum Subject {
     /// The cluster as a whole grants nothing, or this node can't tell.
     Service,
     /// A site, or the leases of its nodes.
@@ -33,30 +28,52 @@ pub(crate) enum Subject {
     Other,
 }
 
-/// Returns the incidents, the worst first. Equals keep the order of their first concerns.
-pub(crate) fn group(concerns: Vec<(Subject, Concern)>) -> Vec<(Subject, Incident)> {
-    let mut incidents: Vec<(Subject, Incident)> = Vec::new();
+/// The concerns with one cause.
+#[derive(Debug)]
+pub struct Incident {
+    pub subject: Subject,
+    /// Has the severity and the steps of the whole incident.
+    pub cause: Concern,
+    pub details: Vec<Concern>,
+    pub omitted_details: usize,
+}
+
+impl ClusterOverview {
+    /// What needs an operator now, the worst first.
+    pub fn incidents(&self) -> Vec<Incident> {
+        group(collect_all(self))
+    }
+}
+
+/// Equals keep the order of their first concerns.
+fn group(concerns: Vec<(Subject, Concern)>) -> Vec<Incident> {
+    let mut incidents: Vec<Incident> = Vec::new();
     let mut positions: BTreeMap<Subject, usize> = BTreeMap::new();
     for (subject, concern) in concerns {
         if let Some(position) = positions.get(&subject).filter(|_| subject != Subject::Other) {
-            add_detail(&mut incidents[*position].1, concern);
+            add_detail(&mut incidents[*position], concern);
         } else {
             positions.insert(subject.clone(), incidents.len());
-            incidents.push((subject, concern.into()));
+            incidents.push(Incident {
+                subject,
+                cause: concern,
+                details: Vec::new(),
+                omitted_details: 0,
+            });
         }
     }
-    incidents.sort_by_key(|(_, incident)| Reverse(incident.cause.tone));
+    incidents.sort_by_key(|incident| Reverse(incident.cause.severity));
     incidents
 }
 
-/// Adds a concern, without the advice and the buttons that the incident has already.
+/// Adds a concern, without the advice and the steps that the incident has already.
 fn add_detail(incident: &mut Incident, mut detail: Concern) {
     let Incident { cause, details, omitted_details, .. } = incident;
-    cause.tone = cause.tone.max(detail.tone);
-    for button in std::mem::take(&mut detail.buttons) {
-        let is_new = cause.buttons.iter().all(|known| known.href != button.href);
-        if is_new && cause.buttons.len() < MAX_BUTTONS {
-            cause.buttons.push(button);
+    cause.severity = cause.severity.max(detail.severity);
+    for step in std::mem::take(&mut detail.steps) {
+        let is_new = !cause.steps.contains(&step);
+        if is_new && cause.steps.len() < MAX_STEPS {
+            cause.steps.push(step);
         }
     }
     if details.iter().chain([&*cause]).any(|known| known.advice == detail.advice) {
@@ -70,7 +87,7 @@ fn add_detail(incident: &mut Incident, mut detail: Concern) {
 }
 
 /// The incident that a warning of the status belongs to. `None`: another concern says the same, and
-/// has buttons for it.
+/// has steps for it.
 pub(crate) fn warning_subject(
     overview: &ClusterOverview,
     warning: &v1::StatusWarning,
@@ -137,32 +154,31 @@ pub(crate) fn warning_subject(
     Some(site.filter(|_| has_leader).cloned().map_or(Subject::Other, Subject::Site))
 }
 
-pub(crate) fn covers_site(set: &v1::BackupSet, site: &str) -> bool {
+pub fn covers_site(set: &v1::BackupSet, site: &str) -> bool {
     set.covers.iter().any(|covered| covered == site || covered == "any")
 }
 
 #[cfg(test)]
 mod tests {
-    use leasehold_pages::{Button, Tone};
-
     use super::*;
+    use crate::{NextStep, Severity};
 
     #[test]
     fn concerns_of_one_subject_make_one_incident_that_repeats_nothing() {
-        let concern = |tone, what: &str| {
-            Concern::new(tone, what, "Repair it.").with_buttons([Button::link("Nodes", "/nodes")])
+        let concern = |severity, what: &str| {
+            Concern::new(severity, what, "Repair it.").with_steps([NextStep::SeeNodes])
         };
         let east = || Subject::Site("east".to_owned());
         let incidents = group(vec![
-            (Subject::Other, concern(Tone::Warn, "clock")),
-            (east(), concern(Tone::Warn, "node")),
-            (Subject::Other, concern(Tone::Warn, "disk")),
-            (east(), concern(Tone::Bad, "quorum")),
+            (Subject::Other, concern(Severity::Warn, "clock")),
+            (east(), concern(Severity::Warn, "node")),
+            (Subject::Other, concern(Severity::Warn, "disk")),
+            (east(), concern(Severity::Bad, "quorum")),
         ]);
-        let causes: Vec<_> = incidents.iter().map(|(_, incident)| &incident.cause.what).collect();
+        let causes: Vec<_> = incidents.iter().map(|incident| &incident.cause.what).collect();
         assert_eq!(causes, ["node", "clock", "disk"]);
-        let Incident { cause, details, .. } = &incidents[0].1;
-        assert_eq!((cause.tone, cause.buttons.len()), (Tone::Bad, 1));
+        let Incident { cause, details, .. } = &incidents[0];
+        assert_eq!((cause.severity, cause.steps.len()), (Severity::Bad, 1));
         assert_eq!((details[0].what.as_str(), details[0].advice.as_str()), ("quorum", ""));
     }
 }

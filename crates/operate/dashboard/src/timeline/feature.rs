@@ -1,14 +1,12 @@
 //! The timeline of a feature that runs out: the recent events that may have changed its
 //! units, and the last caller who went without it.
 
+use leasehold_health::{ClusterOverview, Subject, harm_subject};
 use leasehold_pages::Tone;
 use leasehold_pages::incident::Step;
 use leasehold_wire::v1;
 
 use super::{event_steps, past_step, shorten};
-use crate::callers::harm_subject;
-use crate::incidents::Subject;
-use crate::overview::ClusterOverview;
 
 /// An older event hardly explains today's shortage.
 const MAX_EVENT_AGE_MS: u64 = 24 * 3_600_000;

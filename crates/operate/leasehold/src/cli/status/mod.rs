@@ -1,5 +1,6 @@
 //! `leasehold status` and `leasehold node list`: the cluster as one node sees it. The response is
-//! converted to the structs below, which are the JSON output, and the tables are made from those.
+//! converted to the structs below, which are the JSON output, and [`details`] makes tables from those.
+//! A terminal gets the [`summary`] instead.
 //!
 //! A node may grant licenses while it has a *lease*, and its *epoch* rises with each new lease. A
 //! *checkout* is one grant of license units to a client (a speech *engine*).
@@ -8,11 +9,14 @@
 //! unallocated (in the *reserve*), allocated to a node (*lent*), or *frozen*. A node's units are
 //! frozen for a while after its lease has ended, because clients may still use them.
 
-use std::collections::BTreeSet;
+mod details;
+mod summary;
 
+use clap::Args;
+pub(super) use details::{nodes_text, pools_table, text};
 use leasehold_display::{
-    SiteState, UNLIMITED_AUTONOMY_MS, format_duration, lease_state_name, ms_since, new_table,
-    node_role_name, reason_name, render_table, set_kind_name, set_state_name,
+    SiteState, UNLIMITED_AUTONOMY_MS, lease_state_name, node_role_name, reason_name, set_kind_name,
+    set_state_name,
 };
 use leasehold_wire::v1;
 use serde::Serialize;
@@ -21,9 +25,20 @@ use super::admin::AdminOptions;
 use super::callers::CallersOutput;
 use super::certificate::CertificateState;
 use super::leaderless::LeaderCheck;
-use super::print::{hex, non_empty};
-
+use super::print::{hex, non_empty, write_stdout};
 use super::{AdminTarget, Exit, Failure, Output};
+
+#[derive(Debug, Args)]
+pub(super) struct StatusOptions {
+    /// Shows the summary for people. This is the default at a terminal.
+    #[arg(long, conflicts_with = "details")]
+    summary: bool,
+    /// Shows the tables of sites, leases and pools. This is the default for a pipe.
+    #[arg(long)]
+    details: bool,
+    #[command(flatten)]
+    connection: AdminOptions,
+}
 
 /// The cluster as one node knows it.
 #[derive(Debug, Serialize)]
@@ -152,8 +167,11 @@ pub(super) struct PoolStatusRow {
     withheld: Option<String>,
 }
 
-pub(super) async fn run(connection: &AdminOptions, output: Output) -> Result<(), Failure> {
-    let target = connection.target().await?;
+pub(super) async fn run(options: &StatusOptions, output: Output) -> Result<(), Failure> {
+    let target = options.connection.target().await?;
+    if output == Output::Table && !options.details && (options.summary || output.is_for_person()) {
+        return print_summary(&target).await;
+    }
     let leader_check = LeaderCheck::fetch(&target).await?;
     let status = ClusterStatus::from_response(fetch(&target).await?, &leader_check);
     leader_check.print(output, &status, text)?;
@@ -161,6 +179,15 @@ pub(super) async fn run(connection: &AdminOptions, output: Output) -> Result<(),
         return Err(Failure::silent(Exit::Unreachable));
     }
     Ok(())
+}
+
+async fn print_summary(target: &AdminTarget) -> Result<(), Failure> {
+    let overview = summary::fetch(target).await?;
+    if overview.status.cluster_id.is_empty() {
+        return write_stdout(&text(&overview.status.into()));
+    }
+    write_stdout(&summary::text(&overview))?;
+    overview.status.leader.map(drop).ok_or_else(|| Failure::silent(Exit::Unreachable))
 }
 
 #[derive(Serialize)]
@@ -173,7 +200,12 @@ struct NodeListOutput<'a> {
 /// Prints only the nodes, and the format level that they share.
 pub(super) async fn show_nodes(target: &AdminTarget, output: Output) -> Result<(), Failure> {
     let leader_check = LeaderCheck::fetch(target).await?;
-    let status = ClusterStatus::from_response(fetch(target).await?, &leader_check);
+    let response = fetch(target).await?;
+    if output.is_for_person() {
+        write_stdout(&summary::members_text(&response, leader_check.answer()))?;
+        return leader_check.require_leader();
+    }
+    let status = ClusterStatus::from_response(response, &leader_check);
     let members = NodeListOutput {
         nodes: &status.nodes,
         format_level: status.format_level,
@@ -339,248 +371,4 @@ fn membership_state_name(state: v1::Standing) -> &'static str {
         v1::Standing::Joining => "joining",
         v1::Standing::Member => "member",
     }
-}
-
-pub(super) fn text(status: &ClusterStatus) -> String {
-    let ClusterStatus { answering_node: node, software_version: version, .. } = status;
-    let Some(cluster) = &status.cluster else {
-        return format!("node {node} (version {version}) {}\n", text_without_cluster(status));
-    };
-    let leader = match status.leader {
-        Some(leader) => format!("node {leader}, term {}", status.term),
-None if status.callers.isolated.is_some() => "NONE: this node can't reach a majority of the nodes".to_owned(),
-        None => "NONE: this node can't reach a majority of the nodes. When the leases have ended, nodes grant and \
-                 renew no licenses until there is a leader, except under an autonomy"
-            .to_owned(),
-    };
-    let level = level_text(status.format_level, &status.level_held_back_by);
-    let level = level.map(|level| format!("format level {level}\n")).unwrap_or_default();
-    let entitlement = match status.entitlement_serial {
-        Some(serial) => format!("serial {serial}"),
-        None => "none: install one with `leasehold entitlement install FILE`".to_owned(),
-    };
-    // A development node has no vendor.
-    let certificate = status.certificate.as_ref().filter(|_| !status.development);
-    let certificate = certificate.map(CertificateState::line).unwrap_or_default();
-    let backup = match status.last_backup_unix_ms.filter(|_| !status.development) {
-        Some(0) => "last backup  none\n".to_owned(),
-        Some(unix_ms) => format!("last backup  {} ago\n", format_duration(ms_since(unix_ms))),
-        None => String::new(),
-    };
-    let engines = if status.open_nodes.is_empty() || status.development {
-        ""
-    } else {
-        "engines      anybody who reaches their port may check out: see require_client_certificate\n"
-    };
-    let purpose = if status.development { ", for development only" } else { "" };
-    format!(
-        "{}cluster      {cluster}{purpose}\n\
-         leader       {leader}\n\
-         entitlement  {entitlement}\n\
-         {certificate}{engines}{backup}{level}answer of    node {node} (version {version}), applied index {}\n\
-         figures      {}\n\
-         {}\n{}\n{}\n{}",
-        status.callers.text,
-        status.applied_index,
-        figures_text(status),
-        status
-            .warnings
-            .iter()
-            .map(|warning| format!("warning      {warning}\n"))
-            .collect::<String>(),
-        sites_table(&status.sites),
-        nodes_table(&status.nodes),
-        pools_table(&status.pools)
-    )
-}
-
-/// Returns the state of a node that is in no cluster, and what to do.
-fn text_without_cluster(status: &ClusterStatus) -> String {
-    if let Some(cluster) = &status.counted_by_cluster {
-        let node = status.answering_node;
-        return format!(
-            "has an empty data directory, but cluster {cluster} counts it as a member. If its data \
-             still exists, start the node with that data. Otherwise run `leasehold node remove \
-             {node}` at another node, and let this machine join under a new id"
-        );
-    }
-    if let Some(reason) = &status.waiting_for {
-        return format!("is in no cluster yet, and waits: {reason}");
-    }
-    let cluster = status.membership_cluster.as_deref().unwrap_or("-");
-    match status.membership_state {
-        "founding" => format!(
-            "was interrupted when it founded cluster {cluster}: run `leasehold cluster init` again"
-        ),
-        "joining" => format!(
-            "has asked to join cluster {cluster} and has no answer yet: run \
-             `leasehold cluster join` again, or wait"
-        ),
-        "member" => {
-            format!("is a member of cluster {cluster} and has not got its ledger yet: wait")
-        }
-        _ => {
-            "belongs to no cluster yet: found one with `leasehold cluster init`, or join one with \
-              `leasehold cluster join`. If all nodes of a cluster are lost, see `leasehold backup restore` instead"
-                .to_owned()
-        }
-    }
-}
-
-/// Returns which nodes have reported their figures, such as units in use, and how old the figures
-/// are. These figures are not replicated by Raft: each node reports its own to the leader.
-fn figures_text(status: &ClusterStatus) -> String {
-    let Some(age_ms) = status.figures_age_ms else {
-        return "none: no node has a live lease, or the leader did not answer".to_owned();
-    };
-    let nodes = if status.cluster_wide {
-        "all nodes that may grant licenses".to_owned()
-    } else {
-        let reporting = status.nodes.iter().filter(|node| node.checkouts.is_some());
-        let reporting: Vec<String> = reporting.map(|node| node.id.to_string()).collect();
-        format!("node {} only; others may use more", reporting.join(", "))
-    };
-    format!("of {nodes}, at most {age_ms} ms old")
-}
-
-fn sites_table(sites: &[SiteStatusRow]) -> String {
-    let numeric_columns = ["NODES", "LIVE", "UNITS LENT", "CHECKOUTS"];
-    let headers = [&["SITE", "STATE"][..], &numeric_columns].concat();
-    let mut table = new_table(&headers, &numeric_columns);
-    for site in sites {
-        table.add_row([
-            site.name.clone(),
-            displayed_state(site.state, site.answers).to_owned(),
-            site.nodes.to_string(),
-            site.live_nodes.to_string(),
-            site.units_allocated.to_string(),
-            site.checkouts.to_string(),
-        ]);
-    }
-    render_table(&table)
-}
-
-/// The nodes, and the format level that they share.
-pub(super) fn nodes_text(status: &ClusterStatus) -> String {
-    let level = level_text(status.format_level, &status.level_held_back_by);
-    let level = level.map(|level| format!("\nformat level {level}\n")).unwrap_or_default();
-    nodes_table(&status.nodes) + &level
-}
-
-/// The format level, and who keeps it from rising, such as `1, held back by node 3`.
-fn level_text(level: Option<u32>, held_back_by: &[u64]) -> Option<String> {
-    let level = level?;
-    let nodes: Vec<String> = held_back_by.iter().map(u64::to_string).collect();
-    Some(match &nodes[..] {
-        [] => level.to_string(),
-        [node] => format!("{level}, held back by node {node}"),
-        nodes => format!("{level}, held back by nodes {}", nodes.join(", ")),
-    })
-}
-
-/// The state of a node's lease, or of a site. Without a leader, no heartbeat is committed, so all
-/// nodes appear `silent`. A node that answers is alive, so it is shown as `no leader` instead.
-fn displayed_state(state: &'static str, answers: Option<bool>) -> &'static str {
-    if state == "silent" && answers == Some(true) { "no leader" } else { state }
-}
-
-fn nodes_table(nodes: &[NodeStatusRow]) -> String {
-    let headers = [
-        "NODE",
-        "NAME",
-        "SITE",
-        "ROLE",
-        "LEASE",
-        "EPOCH",
-        "HEARTBEAT",
-        "UNITS LENT",
-        "CHECKOUTS",
-        "VERSION",
-        "HIGHEST LEVEL",
-    ];
-    let numeric_columns =
-        ["NODE", "EPOCH", "HEARTBEAT", "UNITS LENT", "CHECKOUTS", "HIGHEST LEVEL"];
-    let mut table = new_table(&headers, &numeric_columns);
-    for node in nodes {
-        let heartbeat = node.last_heartbeat_ms_ago;
-        table.add_row([
-            node.id.to_string(),
-            node.name.clone(),
-            node.site.clone(),
-            role_text(node),
-            match node.isolated_for_ms {
-                None if node.lease == lease_state_name(v1::LeaseState::Alone) => {
-                    format!("{}, unlimited", node.lease)
-                }
-                Some(ms) => format!("{}, for {} more", node.lease, format_duration(ms)),
-                None => displayed_state(node.lease, node.answers).to_owned(),
-            },
-            node.epoch.to_string(),
-            heartbeat.map_or("-".to_owned(), |ms| format!("{ms} ms ago")),
-            node.units_allocated.to_string(),
-            node.checkouts.map_or("-".to_owned(), |count| count.to_string()),
-            node.software_version.clone().unwrap_or_else(|| "-".to_owned()),
-            node.highest_level.map_or("-".to_owned(), |level| level.to_string()),
-        ]);
-    }
-    render_table(&table)
-}
-
-/// Returns the role of a node. For a learner, the text also says how many log entries it lacks,
-/// because a learner gets its vote only after it has caught up.
-fn role_text(node: &NodeStatusRow) -> String {
-    match node.entries_behind {
-        // A removed node has no role. In JSON, its role keeps the released value `unknown`.
-        _ if node.lease == lease_state_name(v1::LeaseState::Removed) => "-".to_owned(),
-        Some(behind) if node.role == "learner" => format!("learner, {behind} entries behind"),
-        Some(_) | None => node.role.to_owned(),
-    }
-}
-
-pub(super) fn pools_table(pools: &[PoolStatusRow]) -> String {
-    if pools.is_empty() {
-        return "no pools\n".to_owned();
-    }
-    let numeric_columns = [
-        "ENTITLED",
-        "IN USE",
-        "FREE AT NODES",
-        "RESERVE",
-        "FROZEN",
-        "HELD BACK",
-        "WAITING",
-        "DENIED",
-        "OVERRUN",
-    ];
-    let headers = [&["SET", "KIND", "STATE", "FEATURE"][..], &numeric_columns, &["NOTE"]].concat();
-    let mut table = new_table(&headers, &numeric_columns);
-    let mut seen_features = BTreeSet::new();
-    for pool in pools {
-        // `waiting` and `denied` are totals of the feature, not the pool. They are printed only in
-        // the feature's first row, so that the column can be added up.
-        let is_first = seen_features.insert(&pool.feature);
-        let once_per_feature =
-            |number: u64| if is_first { number.to_string() } else { String::new() };
-        table.add_row([
-            pool.set.clone(),
-            pool.kind.to_owned(),
-            pool.state.to_owned(),
-            pool.feature.clone(),
-            pool.entitled.to_string(),
-            pool.in_use.to_string(),
-            pool.free_at_nodes.to_string(),
-            pool.reserve.to_string(),
-            pool.frozen.to_string(),
-            pool.held_back.to_string(),
-            once_per_feature(pool.waiting),
-            once_per_feature(pool.denied),
-            format!("{} s", pool.overrun_ms / 1_000),
-            match (&pool.withheld, pool.free_reserved) {
-                (Some(reason), _) => format!("withheld: {reason}"),
-                (None, None) => String::new(),
-                (None, Some(units)) => format!("{units} kept free for tenants"),
-            },
-        ]);
-    }
-    render_table(&table)
 }

@@ -7,12 +7,10 @@ mod site;
 mod vendor;
 
 use leasehold_display::{format_list, format_rough_duration, format_timestamp};
+use leasehold_health::{ClusterOverview, Subject};
 use leasehold_pages::Tone;
 use leasehold_pages::incident::Step;
 use leasehold_wire::v1;
-
-use super::Subject;
-use crate::overview::ClusterOverview;
 
 /// A longer timeline keeps this many steps of its beginning, and as many of its end.
 const STEPS_AT_EACH_END: usize = 4;
@@ -23,9 +21,9 @@ const SAME_STEP_MS: u64 = 2_000;
 
 /// The kind of each event that a timeline shows, its tone, and the words before and after its names.
 const WORDINGS: [(&str, Tone, &str, &str); 20] = [
-    ("lease.ended", Tone::Bad, "Lease of ", " ended"),
+    ("lease.ended", Tone::Bad, "", " declared down"),
     ("lease.closed", Tone::Warn, "", " stopped"),
-    ("lease.opened", Tone::Good, "", " got a lease"),
+    ("lease.opened", Tone::Good, "", " came up"),
     ("node.alone", Tone::Warn, "", " became isolated"),
     ("node.heard", Tone::Good, "", " reconnected"),
     ("node.fenced", Tone::Warn, "", " fenced"),

@@ -1,12 +1,12 @@
 //! The timeline of a cluster without a leader: the voters that had failed before, and when this node
 //! last got news. Its copy of the event log ends there.
 
+use leasehold_health::ClusterOverview;
 use leasehold_pages::Tone;
 use leasehold_pages::incident::Step;
 use leasehold_wire::v1;
 
 use super::{event_steps, first_failure_of, past_step, shorten};
-use crate::overview::ClusterOverview;
 
 pub(super) fn steps(overview: &ClusterOverview, events: &[v1::Event]) -> Vec<Step> {
     let Some(leaderless) = &overview.leaderless else { return Vec::new() };

@@ -1,12 +1,12 @@
 //! The timeline of a lost contact with the vendor: the last accepted report, the attempts since, and
 //! the contact deadline.
 
+use leasehold_health::ClusterOverview;
 use leasehold_pages::Tone;
 use leasehold_pages::incident::Step;
 use leasehold_wire::v1::{ContactState, VendorExchange};
 
 use super::{future_step, past_step};
-use crate::overview::ClusterOverview;
 
 pub(super) fn steps(overview: &ClusterOverview) -> Vec<Step> {
     let cloud = &overview.cloud;

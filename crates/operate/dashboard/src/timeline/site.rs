@@ -2,14 +2,12 @@
 //! where the site's calls run now and what the cluster does next.
 
 use leasehold_display::{format_count, format_list};
+use leasehold_health::{CheckoutFlows, ClusterOverview, covers_site};
 use leasehold_pages::Tone;
 use leasehold_pages::incident::Step;
 use leasehold_wire::v1::{self, LeaseState};
 
 use super::{event_steps, first_failure_of, first_since, future_step, past_step, shorten};
-use crate::incidents::covers_site;
-use crate::map::CheckoutFlows;
-use crate::overview::ClusterOverview;
 
 pub(super) fn steps(overview: &ClusterOverview, site: &str, events: &[v1::Event]) -> Vec<Step> {
     let failed: Vec<_> = overview
@@ -37,7 +35,7 @@ pub(super) fn steps(overview: &ClusterOverview, site: &str, events: &[v1::Event]
                 overview,
                 unix_ms,
                 Tone::Warn,
-                format!("Last heartbeat of {name}"),
+                format!("Last sign of life from {name}"),
             ));
         }
     }
@@ -112,6 +110,6 @@ mod tests {
         ];
         let events = node_events(&log);
         let steps = steps(&cluster("a! a! b"), "a", &events);
-        assert_eq!(texts(&steps), ["Lease of a-1, a-2 ended", "b-3 became the leader"]);
+        assert_eq!(texts(&steps), ["a-1, a-2 declared down", "b-3 became the leader"]);
     }
 }

@@ -1,11 +1,11 @@
-//! The admin API calls nodes by their ids, as commands do. Pages call them by their names.
+//! The admin API calls nodes by their ids, as commands do. Screens call them by their names.
 
 use crate::overview::ClusterOverview;
 
 impl ClusterOverview {
     /// Turns `node 1` into `node east-1`, also in lists such as `nodes 1, 2 and 3`. Commands in
     /// backticks, and numbers that are no node's id, stay as they are.
-    pub(crate) fn name_nodes(&self, text: &str) -> String {
+    pub fn name_nodes(&self, text: &str) -> String {
         let mut named = String::with_capacity(text.len());
         let mut expected = ExpectedWord::Nothing;
         let mut is_command = false;
@@ -39,16 +39,18 @@ enum ExpectedWord {
 
 #[cfg(test)]
 mod tests {
-    use crate::map::tests::cluster;
+    use leasehold_wire::v1::LeaseState;
+
+    use crate::concerns::tests::overview;
 
     #[test]
     fn only_the_ids_of_nodes_become_names() {
-        let overview = cluster("a b c");
+        let overview = overview(&[LeaseState::Live; 3]);
         for (text, expected) in [
-            ("Node 1: repair node 2.", "Node a-1: repair node b-2."),
-            ("nodes 1, 2 and 3 have 2 units", "nodes a-1, b-2 and c-3 have 2 units"),
-            ("node 1, 2 units (node 3's)", "node a-1, 2 units (node c-3's)"),
-            ("`x node 1 y` at node 1", "`x node 1 y` at node a-1"),
+            ("Node 1: repair node 2.", "Node n1: repair node n2."),
+            ("nodes 1, 2 and 3 have 2 units", "nodes n1, n2 and n3 have 2 units"),
+            ("node 1, 2 units (node 3's)", "node n1, 2 units (node n3's)"),
+            ("`x node 1 y` at node 1", "`x node 1 y` at node n1"),
             ("node 12, node 1.2.3.4, inode 1, é", "node 12, node 1.2.3.4, inode 1, é"),
         ] {
             assert_eq!(overview.name_nodes(text), expected);

@@ -1,22 +1,16 @@
 //! The concerns about what happened to callers: running calls that lost their license, callers who
 //! went without one, and *outages* (times in which no node could grant a license).
 //!
-//! The node judges the callers' condition, so the dashboard agrees with `leasehold status` and the
-//! alerts. The rules about nodes and units are in [`crate::concerns`].
+//! The node judges the callers' condition, so these concerns agree with the alerts.
 
 use leasehold_display::{
     SILENT_ENGINES_ADVICE, describe_caller_window, describe_harmed_calls,
-    describe_isolated_service, describe_isolation_limits, describe_lockout, describe_outage,
-    describe_present_outage, describe_recent_callers, format_count, harmed_calls_advice,
-    to_sentence,
+    describe_isolation_limits, describe_lockout, describe_outage, describe_present_outage,
+    describe_recent_callers, format_count, harmed_calls_advice, to_sentence,
 };
-use leasehold_pages::{Button, Concern, Tone};
 use leasehold_wire::v1::{self, CallerCondition};
 
-use crate::changes::OperatorAction;
-use crate::incidents::Subject;
-use crate::overview::ClusterOverview;
-use crate::pages::PageContext;
+use crate::{ClusterOverview, Concern, NextStep, Severity, Subject};
 
 /// The limit for causes of lost calls, for causes of denials, and for outages. More would hide the
 /// concerns about nodes, which often explain them.
@@ -25,50 +19,48 @@ const MAX_SHOWN: usize = 5;
 /// The concerns about the last minutes. The largest current harm comes first.
 pub(crate) fn recent_concerns(overview: &ClusterOverview) -> Vec<(Subject, Concern)> {
     if let Some(service) = &overview.status.isolated_service {
-        let what = to_sentence(&describe_isolated_service(service));
-        let advice = to_sentence(&describe_isolation_limits(service));
-        return vec![(Subject::Service, Concern::new(overview.leaderless_tone(), what, advice))];
+        let what = to_sentence(&describe_isolation_limits(service));
+        return vec![(Subject::Service, Concern::new(overview.leaderless_severity(), what, ""))];
     }
     let callers = &overview.callers;
     let mut concerns: Vec<(Subject, Concern)> = Vec::new();
-    let tone = match callers.condition() {
-        CallerCondition::Failing => Tone::Bad,
-        CallerCondition::Served | CallerCondition::Recovered => Tone::Warn,
+    let severity = match callers.condition() {
+        CallerCondition::Failing => Severity::Bad,
+        CallerCondition::Served | CallerCondition::Recovered => Severity::Warn,
         // Old counts say nothing about the last minutes.
         CallerCondition::Unknown | CallerCondition::Unspecified => {
             let advice = "The leader collects these counts. If this lasts, check that there is a \
                           leader, and that it runs this node's version.";
             let what = to_sentence(&describe_recent_callers(callers));
-            return vec![(Subject::Service, Concern::new(Tone::Warn, what, advice))];
+            return vec![(Subject::Service, Concern::new(Severity::Warn, what, advice))];
         }
     };
     let is_worst_lost = callers.harmed.first().is_some_and(|worst| worst.has_lost_license);
     for has_lost_license in [is_worst_lost, !is_worst_lost] {
-        let (label, href) = if has_lost_license {
-            ("Lost calls", "/denials#lost-calls")
+        let (label, step) = if has_lost_license {
+            ("Lost calls", NextStep::SeeLostCalls)
         } else {
-            ("Denials", "/denials#last-denials")
+            ("Denials", NextStep::SeeDenials)
         };
-        let button = || [Button::link(label, href)];
         let mut groups =
             callers.harmed.iter().filter(|group| group.has_lost_license == has_lost_license);
         for group in groups.by_ref().take(MAX_SHOWN) {
             let last_at = overview.format_time(group.last_unix_s.saturating_mul(1_000));
             let what = format!("{} Last counted at {last_at}.", harm_sentence(callers, group));
-            let concern = Concern::new(tone, what, harmed_calls_advice(group));
-            concerns.push((harm_subject(group), concern.with_buttons(button())));
+            let concern = Concern::new(severity, what, harmed_calls_advice(group));
+            concerns.push((harm_subject(group), concern.with_steps([step.clone()])));
         }
         if groups.next().is_some() {
             let what = format!("{label} have more causes than these {MAX_SHOWN}.");
             // This joins the last group's card, if that is about a feature.
             let subject = concerns.last().map_or(Subject::Other, |(subject, _)| subject.clone());
-            concerns.push((subject, Concern::new(tone, what, "").with_buttons(button())));
+            concerns.push((subject, Concern::new(severity, what, "").with_steps([step.clone()])));
         }
     }
     if let Some(for_s) = callers.without_service_for_s {
         let what = to_sentence(&describe_present_outage(for_s));
-        let advice = "Check the nodes' leases, drained sites, the contract and the vendor contact.";
-        concerns.push((Subject::Service, Concern::new(Tone::Bad, what, advice)));
+        let advice = "Check the nodes, drained sites, the contract and the vendor contact.";
+        concerns.push((Subject::Service, Concern::new(Severity::Bad, what, advice)));
     }
     concerns.extend(expiry_concern(callers).map(|concern| (Subject::Other, concern)));
     concerns
@@ -76,21 +68,21 @@ pub(crate) fn recent_concerns(overview: &ClusterOverview) -> Vec<(Subject, Conce
 
 /// The nodes can't tell whether the engines of expired checkouts still have callers.
 fn expiry_concern(callers: &v1::CallerStatus) -> Option<Concern> {
-    let (tone, what) = if callers.engines_silent_for_s.is_some() {
-        (Tone::Bad, describe_lockout(callers)?)
+    let (severity, what) = if callers.engines_silent_for_s.is_some() {
+        (Severity::Bad, describe_lockout(callers)?)
     } else if callers.abandoned > callers.lost_license.unwrap_or_default().count {
         let checkouts = format_count(callers.abandoned, "checkout");
         let window = describe_caller_window(callers);
-        (Tone::Warn, format!("{window}, {checkouts} expired without a check-in"))
+        (Severity::Warn, format!("{window}, {checkouts} expired without a check-in"))
     } else {
         return None;
     };
-    let concern = Concern::new(tone, to_sentence(&what), SILENT_ENGINES_ADVICE);
-    Some(concern.with_buttons([Button::link("Denials", "/denials")]))
+    let concern = Concern::new(severity, to_sentence(&what), SILENT_ENGINES_ADVICE);
+    Some(concern.with_steps([NextStep::SeeDenials]))
 }
 
 /// Callers who found a feature exhausted belong to that incident. Lost calls always get their own.
-pub(crate) fn harm_subject(group: &v1::HarmedCalls) -> Subject {
+pub fn harm_subject(group: &v1::HarmedCalls) -> Subject {
     let is_exhausted = group.reason == v1::Reason::Exhausted as u32
         && group.rule == 0
         && !group.feature.is_empty();
@@ -107,15 +99,14 @@ pub(crate) fn harm_sentence(callers: &v1::CallerStatus, group: &v1::HarmedCalls)
 }
 
 /// The outages that have ended and that no operator has acknowledged, the newest first.
-pub(crate) fn outage_concerns(context: &PageContext) -> Vec<Concern> {
-    let overview = &context.overview;
+pub fn outage_concerns(overview: &ClusterOverview) -> Vec<Concern> {
     let concern = |what: String, up_to| {
         let advice = "Find the cause in the events. An outage stays here until an operator \
                       acknowledges it.";
-        Concern::new(Tone::Warn, what, advice).with_buttons([
-            context.action_button(&OperatorAction::AcknowledgeOutages { up_to }),
-            Button::link("Events", "/events"),
-            Button::link("Usage", "/usage"),
+        Concern::new(Severity::Warn, what, advice).with_steps([
+            NextStep::AcknowledgeOutages { up_to },
+            NextStep::SeeEvents,
+            NextStep::SeeUsage,
         ])
     };
     let mut outages = overview.callers.open_outages.iter();
@@ -156,7 +147,7 @@ mod tests {
             ..Default::default()
         };
         let (_, concerns): (Vec<_>, Vec<_>) = recent_concerns(&overview).into_iter().unzip();
-        assert!(concerns.iter().all(|concern| concern.tone == Tone::Bad));
+        assert!(concerns.iter().all(|concern| concern.severity == Severity::Bad));
         assert!(concerns[0].what.contains("2 running calls lost their licenses"));
         let [more, denied, outage] = &concerns[MAX_SHOWN..] else { panic!("{concerns:?}") };
         assert!(more.what.contains("more causes"));

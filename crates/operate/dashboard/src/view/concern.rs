@@ -1,0 +1,69 @@
+//! Shows the results of the health rules, with a button for each next step.
+
+use leasehold_health::{self as health, NextStep, Severity};
+use leasehold_pages::incident::Incident;
+use leasehold_pages::{Button, Concern, Tone, build_url};
+
+use crate::changes::OperatorAction;
+use crate::pages::{PageContext, feature_url, node_url};
+
+pub(crate) fn tone(severity: Severity) -> Tone {
+    match severity {
+        Severity::Good => Tone::Good,
+        Severity::Warn => Tone::Warn,
+        Severity::Bad => Tone::Bad,
+    }
+}
+
+pub(crate) fn incident_card(context: &PageContext, incident: health::Incident) -> Incident {
+    Incident {
+        details: incident.details.into_iter().map(|detail| concern(context, detail)).collect(),
+        omitted_details: incident.omitted_details,
+        ..concern(context, incident.cause).into()
+    }
+}
+
+pub(crate) fn concern(context: &PageContext, concern: health::Concern) -> Concern {
+    let buttons = concern.steps.into_iter().map(|step| button(context, step));
+    Concern::new(tone(concern.severity), concern.what, concern.advice).with_buttons(buttons)
+}
+
+fn button(context: &PageContext, step: NextStep) -> Button {
+    let action = |action| context.action_button(&action);
+    match step {
+        NextStep::AcknowledgeOutages { up_to } => {
+            action(OperatorAction::AcknowledgeOutages { up_to })
+        }
+        NextStep::ActivateSet(set) => action(OperatorAction::activate(&set)),
+        NextStep::Explain { feature } => {
+            Button::link("Explain", build_url("/denials", &[("feature", &feature)]))
+        }
+        NextStep::FencePoweredOff { node } => {
+            action(OperatorAction::Fence { node, powered_off: true })
+        }
+        NextStep::RunDiagnostics => Button::link("Diagnostics", "/diagnostics"),
+        NextStep::SendReport => action(OperatorAction::SyncWithVendor),
+        NextStep::StepDown { node } => action(OperatorAction::StepDown { node }),
+        NextStep::Unfence { node } => action(OperatorAction::Unfence { node }),
+        NextStep::SeeCertificates => Button::link("Certificates", "/settings#certificates"),
+        NextStep::SeeDenials => Button::link("Denials", "/denials#last-denials"),
+        NextStep::SeeEntitlement => Button::link("Entitlement", "/vendor"),
+        NextStep::SeeEvents => Button::link("Events", "/events"),
+        NextStep::SeeHolders { feature } => {
+            Button::link(format!("Who holds {feature}"), feature_url(&feature))
+        }
+        NextStep::SeeLostCalls => Button::link("Lost calls", "/denials#lost-calls"),
+        NextStep::SeeNode(node) => {
+            Button::link(format!("Open {}", context.overview.node_name(node)), node_url(node))
+        }
+        NextStep::SeeNodes => Button::link("Sites and nodes", "/nodes"),
+        NextStep::SeePeople => Button::link("People", "/people"),
+        NextStep::SeeRejectedConnections => {
+            Button::link("Rejected connections", "/engines#rejected-connections")
+        }
+        NextStep::SeeSets => Button::link("License sets", "/sets"),
+        NextStep::SeeTenants => Button::link("Tenants", "/tenants"),
+        NextStep::SeeUsage => Button::link("Usage", "/usage"),
+        NextStep::SeeVendor => Button::link("Vendor", "/vendor"),
+    }
+}

@@ -1,0 +1,102 @@
+//! How many licenses of a feature are free.
+//!
+//! The admin API counts units by *pool*, which is one feature of one license set. Operators think in
+//! features, so [`FeatureAvailability`] adds up the pools of each feature.
+
+use leasehold_wire::v1;
+
+/// The units of a feature in all license sets.
+#[derive(Clone, Debug, Default)]
+pub struct FeatureAvailability {
+    /// The licensed units of all sets that are active now.
+    pub entitled: u64,
+    pub in_use: u64,
+    pub free: u64,
+    /// The free units that only one tenant may use.
+    pub free_reserved: u64,
+    /// Units that a node held when its lease ended. They can't be granted again yet, because
+    /// clients may still use them.
+    pub frozen: u64,
+    /// Units that are neither in use nor free: their calls have moved to other units, but an old
+    /// receipt may still name them.
+    pub held_back: u64,
+    /// Units that queued requests wait for.
+    pub waiting: u64,
+    /// The sites (data centers) where the feature has run out: no pool that the site may use has a
+    /// free unit. Pools for other sites may still have some.
+    pub exhausted_sites: Vec<String>,
+    /// Units of backup sets (spare licenses for the outage of a site) that are not active.
+    pub on_standby: u64,
+}
+
+fn free_units(pool: &v1::PoolStatus, status: &v1::StatusResponse) -> u64 {
+    let reported = [pool.in_use, pool.held_back, pool.free_at_nodes];
+    // If all connected nodes have reported, isolated ones hold the rest.
+    let isolated = if status.cluster_wide {
+        reported.into_iter().fold(pool.lent, u64::saturating_sub)
+    } else {
+        0
+    };
+    [pool.in_use, pool.held_back, pool.frozen, isolated]
+        .into_iter()
+        .fold(pool.entitled, u64::saturating_sub)
+}
+
+impl FeatureAvailability {
+    pub(crate) fn from_pools(pools: &[&v1::PoolStatus], status: &v1::StatusResponse) -> Self {
+        let granting_sites =
+            status.sites.iter().filter(|site| site.live_nodes > 0 && !site.drained);
+        // `max` is `None` at a site that may use none of the pools. Such a site is not exhausted.
+        // A brief status names no sites if all pools have free units, which has the same result.
+        let exhausted_sites = granting_sites.map(|site| &site.name).filter(|site| {
+            let usable = pools.iter().filter(|pool| pool.usable_at.contains(site));
+            usable.map(|pool| free_units(pool, status)).max() == Some(0)
+        });
+        let mut availability =
+            Self { exhausted_sites: exhausted_sites.cloned().collect(), ..Self::default() };
+        pools.iter().for_each(|pool| availability.add_pool(pool, free_units(pool, status)));
+        availability
+    }
+
+    fn add_pool(&mut self, pool: &v1::PoolStatus, free: u64) {
+        self.in_use = self.in_use.saturating_add(pool.in_use);
+        self.frozen = self.frozen.saturating_add(pool.frozen);
+        self.held_back = self.held_back.saturating_add(pool.held_back);
+        // Don't add this one: each pool already carries the total for the whole feature.
+        self.waiting = pool.waiting;
+        // A `withheld_reason` other than 0 means that the pool grants nothing, for example because
+        // its contract has ended.
+        match (pool.withheld_reason, pool.state()) {
+            (0, v1::SetState::Active) => {
+                self.entitled += pool.entitled;
+                self.free += free;
+                self.free_reserved = self.free_reserved.saturating_add(pool.free_reserved);
+            }
+            (0, _) => self.on_standby += pool.entitled,
+            _ => {}
+        }
+    }
+
+    pub fn is_exhausted(&self) -> bool {
+        self.entitled > 0 && self.free == 0
+    }
+
+    /// How much of the feature is not free, in thousandths.
+    pub fn utilization_per_mille(&self) -> u64 {
+        ((self.entitled - self.free) * 1_000).checked_div(self.entitled).unwrap_or(0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn units_that_are_held_back_are_neither_in_use_nor_free() {
+        let state = v1::SetState::Active.into();
+        let pool =
+            v1::PoolStatus { entitled: 5, in_use: 1, held_back: 3, state, ..Default::default() };
+        let feature = FeatureAvailability::from_pools(&[&pool], &v1::StatusResponse::default());
+        assert_eq!((feature.in_use, feature.held_back, feature.free), (1, 3, 1));
+    }
+}

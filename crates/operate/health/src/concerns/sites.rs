@@ -1,0 +1,121 @@
+//! The concerns about a site that is down, and about its nodes.
+
+use leasehold_display::{format_list, format_rough_duration};
+use leasehold_wire::v1::{self, LeaseState};
+
+use super::nodes::{SILENT_NODE_ADVICE, lease_concern};
+use crate::{ClusterOverview, Concern, NextStep, Severity, covers_site};
+
+/// How many backup sets the advice for a failed site mentions.
+const MAX_BACKUP_SETS_MENTIONED: usize = 3;
+/// How many nodes of one site get a concern about their lease. The others are only named.
+const MAX_LEASE_CONCERNS_PER_SITE: usize = 3;
+
+/// The outage of a site, and then its nodes without a live lease.
+pub(super) fn site_concerns(overview: &ClusterOverview, site: &str) -> Vec<Concern> {
+    let record = overview.failover.sites.iter().find(|record| record.name == site);
+    let down = record.and_then(|record| site_down_concern(overview, record));
+    let is_down = down.is_some();
+    let nodes = overview.nodes().filter(|node| node.site == site);
+    let mut failed: Vec<_> =
+        nodes.filter_map(|node| Some((node, lease_concern(overview, node)?))).collect();
+    // Isolated nodes come first, because they withhold units until an operator acts.
+    failed.sort_by_key(|(node, _)| node.lease() != LeaseState::Alone);
+    let omitted = failed.split_off(failed.len().min(MAX_LEASE_CONCERNS_PER_SITE));
+    let mut concerns: Vec<Concern> = down.into_iter().collect();
+    for (node, mut concern) in failed {
+        if is_down && concern.advice == SILENT_NODE_ADVICE {
+            // The advice for the site says the same.
+            concern.advice.clear();
+        }
+        concerns.push(concern.with_steps([NextStep::SeeNode(node.node_id)]));
+    }
+    if !omitted.is_empty() {
+        let names = format_list(omitted.iter().map(|(node, _)| &node.name));
+        let concern = Concern::new(Severity::Warn, format!("Also out of service: {names}."), "");
+        concerns.push(concern.with_steps([NextStep::SeeNodes]));
+    }
+    concerns.extend(record.and_then(|record| site_back_concern(overview, record)));
+    concerns
+}
+
+/// Explains why a backup set is still active, although the site is healthy again.
+fn site_back_concern(overview: &ClusterOverview, site: &v1::SiteRecord) -> Option<Concern> {
+    let ends_in = format_rough_duration(site.outage.as_ref()?.ends_in_ms?);
+    let mut causes = overview.failover.sets.iter().flat_map(|set| &set.causes);
+    causes.any(|cause| cause.site == site.name).then(|| {
+        let advice = format!("If it stays healthy, its outage ends in {ends_in}.");
+        Concern::new(Severity::Warn, format!("Site {} is back.", site.name), advice)
+    })
+}
+
+/// What to do about the nodes of a site that is down. It never is to start a fenced node.
+fn site_repair_advice(overview: &ClusterOverview, site: &str) -> String {
+    let nodes = overview.nodes().filter(|node| node.site == site);
+    let (fenced, others): (Vec<_>, Vec<_>) =
+        nodes.partition(|node| node.lease() == LeaseState::Fenced);
+    match (&fenced[..], &others[..]) {
+        ([], []) => "It has no nodes: let a new node join there.".to_owned(),
+        ([], _) => "Start its nodes, or repair its network.".to_owned(),
+        (_, []) => "Its nodes are fenced: unfence them when they are repaired.".to_owned(),
+        (_, others) => {
+            let others = format_list(others.iter().map(|node| &node.name));
+            format!("Start {others}, or repair the site's network. Its other nodes are fenced.")
+        }
+    }
+}
+
+/// The backup sets whose state is part of the advice for a site that is down.
+pub(crate) fn mentioned_backup_sets<'a>(
+    overview: &'a ClusterOverview,
+    site: &'a str,
+) -> impl Iterator<Item = &'a v1::BackupSet> {
+    let sets = overview.failover.sets.iter();
+    sets.filter(move |set| covers_site(set, site)).take(MAX_BACKUP_SETS_MENTIONED)
+}
+
+fn site_down_concern(overview: &ClusterOverview, site: &v1::SiteRecord) -> Option<Concern> {
+    // A site also has an `outage` while an operator has drained it, and for a while after it is up
+    // again. Neither case needs a repair.
+    if site.up || site.drain.is_some() {
+        return None;
+    }
+    let outage = site.outage.as_ref()?;
+    let mut advice =
+        format!("Its engines use other sites. {}", site_repair_advice(overview, &site.name));
+    let mut steps = vec![NextStep::RunDiagnostics];
+    for set in mentioned_backup_sets(overview, &site.name) {
+        let name = &set.name;
+        // `next` is the pending automatic activation of the set, if there is one.
+        advice += &match (set.state(), &set.next) {
+            (v1::SetState::Active, _) => format!(" The backup set {name} is active."),
+            (_, Some(activation)) => {
+                format!(
+                    " The backup set {name} becomes active in {}.",
+                    format_rough_duration(activation.in_ms)
+                )
+            }
+            (_, None) => format!(" The backup set {name} waits for you to activate it."),
+        };
+        if set.state() != v1::SetState::Active {
+            steps.push(NextStep::ActivateSet(name.clone()));
+        }
+    }
+    let what =
+        format!("Site {} has been down for {}.", site.name, format_rough_duration(outage.for_ms));
+    Some(Concern::new(Severity::Bad, what, advice).with_steps(steps))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::concerns::tests::overview;
+
+    #[test]
+    fn the_advice_never_is_to_start_a_fenced_node() {
+        let advice = |leases: &[LeaseState]| site_repair_advice(&overview(leases), "east");
+        assert!(advice(&[LeaseState::Ended]).starts_with("Start its nodes"));
+        assert!(advice(&[LeaseState::Fenced, LeaseState::Ended]).starts_with("Start n2,"));
+        assert!(!advice(&[LeaseState::Fenced]).contains("Start"));
+    }
+}

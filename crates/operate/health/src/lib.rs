@@ -1,0 +1,25 @@
+//! Answers an operator's three questions from the responses of the admin API. `leasehold status` and
+//! the dashboard only present these answers, so they always agree.
+//!
+//! | question | answer |
+//! |---|---|
+//! | Are callers served? | [`ClusterOverview::verdict`] |
+//! | What needs me? | [`ClusterOverview::incidents`] |
+//! | How many licenses are free? | [`FeatureAvailability`] |
+
+mod availability;
+mod concern;
+mod concerns;
+mod flows;
+mod incidents;
+mod node_names;
+mod overview;
+mod verdict;
+
+pub use availability::FeatureAvailability;
+pub use concern::{Concern, NextStep, Severity};
+pub use concerns::{SLOW_SYNC_US, harm_subject, node_concerns, outage_concerns, rejection_advice};
+pub use flows::CheckoutFlows;
+pub use incidents::{Incident, Subject, covers_site};
+pub use overview::ClusterOverview;
+pub use verdict::Verdict;

@@ -1,0 +1,284 @@
+//! What `leasehold status` shows at a terminal: whether callers are served, what needs the operator,
+//! and how many licenses are free. [`leasehold_health`] has the answers.
+
+use std::cmp::Reverse;
+
+use leasehold_display::{
+    describe_caller_window, format_count, format_list, new_table, node_state_label,
+    render_table_within, to_sentence, wrap,
+};
+use leasehold_health::{
+    ClusterOverview, Concern, FeatureAvailability, NextStep, Severity, outage_concerns,
+};
+use leasehold_wire::v1::{self, CallerCondition};
+
+use super::details::{level_text, role_text};
+use super::nodes_holding_level_back;
+use crate::cli::leaderless::LeaderlessAnswer;
+use crate::cli::{AdminTarget, Failure};
+
+const WIDTH: usize = 100;
+/// Texts begin in this column, after a word for their severity.
+const INDENT: &str = "         ";
+const MAX_INCIDENTS: usize = 10;
+const MAX_COMMANDS: usize = 3;
+/// Of more features, the tightest are shown.
+const MAX_FEATURES: usize = 20;
+/// Of more nodes, those that are not up are shown first.
+const MAX_NODES: usize = 12;
+
+pub(super) async fn fetch(target: &AdminTarget) -> Result<ClusterOverview, Failure> {
+    let answer = LeaderlessAnswer::fetch(target).await?;
+    let mut overview = ClusterOverview::from_status(super::fetch(target).await?);
+    // An election may have ended between the two requests.
+    if let Some(answer) = answer.filter(|_| overview.status.leader.is_none()) {
+        overview.leaderless = Some(answer.leaderless);
+        overview.leader_seen_at = answer.leader_seen_at;
+    }
+    if overview.status.standing() == v1::Standing::Member {
+        let (mut failover, mut cloud) = (target.failover(), target.cloud());
+        let (failover, cloud) = tokio::try_join!(
+            target.call(failover.show_failover(v1::ShowFailoverRequest {})),
+            target.call(cloud.cloud_status(v1::CloudStatusRequest {})),
+        )?;
+        overview.failover = failover;
+        overview.set_cloud(cloud);
+    }
+    Ok(overview)
+}
+
+pub(super) fn text(overview: &ClusterOverview) -> String {
+    let parts = [
+        verdict_text(overview),
+        incidents_text(overview),
+        features_text(overview),
+        nodes_text(overview),
+        source_text(overview),
+    ];
+    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("\n")
+}
+
+fn verdict_text(overview: &ClusterOverview) -> String {
+    let verdict = overview.verdict();
+    let mut text = labeled(verdict.severity, &verdict.sentence);
+    let callers = &overview.callers;
+    if callers.condition() == CallerCondition::Served && overview.leaderless.is_none() {
+        let counts = [callers.lost_license, callers.went_without];
+        let is_exact = counts.iter().flatten().all(|calls| calls.is_exact);
+        let known = if is_exact { "" } else { ", as far as the nodes have seen" };
+        let window = describe_caller_window(callers);
+        text += &indented(&to_sentence(&format!(
+            "{window}, no call was left without a license{known}"
+        )));
+    }
+    text
+}
+
+fn incidents_text(overview: &ClusterOverview) -> String {
+    let incidents = overview.incidents();
+    let outages = outage_concerns(overview);
+    if incidents.is_empty() && outages.is_empty() {
+        return "Nothing needs you.\n".to_owned();
+    }
+    let mut text = "Needs you:\n".to_owned();
+    for incident in incidents.iter().take(MAX_INCIDENTS) {
+        text += &incident_text(&incident.cause, &incident.details);
+    }
+    if incidents.len() > MAX_INCIDENTS {
+        text += &indented(&format!("There are {} more.", incidents.len() - MAX_INCIDENTS));
+    }
+    outages.iter().fold(text, |text, outage| text + &incident_text(outage, &[]))
+}
+
+fn incident_text(cause: &Concern, details: &[Concern]) -> String {
+    let mut text = labeled(cause.severity, &cause.what) + &indented(&cause.advice);
+    for Concern { what, advice, .. } in details {
+        let (first, rest) = (format!("{INDENT}- "), format!("{INDENT}  "));
+        text += &wrap(&format!("{what} {advice}"), WIDTH, &first, &rest);
+    }
+    for command in cause.steps.iter().filter_map(command).take(MAX_COMMANDS) {
+        text += &format!("{INDENT}$ leasehold {command}\n");
+    }
+    text
+}
+
+/// `None`: this view shows enough, or only the dashboard has more.
+fn command(step: &NextStep) -> Option<String> {
+    Some(match step {
+        NextStep::AcknowledgeOutages { up_to } => format!("outage acknowledge {up_to}"),
+        NextStep::ActivateSet(set) => format!("failover activate {set} --reason TEXT"),
+        NextStep::Explain { feature } => format!("explain {feature}"),
+        NextStep::RunDiagnostics => "doctor".to_owned(),
+        NextStep::SendReport => "cloud sync".to_owned(),
+        NextStep::StepDown { .. } => "node step-down".to_owned(),
+        NextStep::Unfence { node } => format!("node unfence {node}"),
+        NextStep::SeeDenials | NextStep::SeeLostCalls => "denials".to_owned(),
+        NextStep::SeeEntitlement => "entitlement show".to_owned(),
+        NextStep::SeeEvents => "events".to_owned(),
+        NextStep::SeeHolders { feature } => format!("who {feature} --by engine --oldest"),
+        NextStep::SeeSets => "set list".to_owned(),
+        NextStep::SeeTenants => "policy show".to_owned(),
+        NextStep::SeeVendor => "cloud status".to_owned(),
+        NextStep::FencePoweredOff { node } => {
+            format!("node fence {node} --powered-off    # only if its machine is off")
+        }
+        NextStep::SeeCertificates
+        | NextStep::SeeNode(_)
+        | NextStep::SeeNodes
+        | NextStep::SeePeople
+        | NextStep::SeeRejectedConnections
+        | NextStep::SeeUsage => return None,
+    })
+}
+
+fn features_text(overview: &ClusterOverview) -> String {
+    if overview.features.is_empty() {
+        return String::new();
+    }
+    let mut features = Vec::from_iter(&overview.features);
+    features.sort_by_key(|(_, units)| Reverse(units.utilization_per_mille()));
+    let omitted = features.split_off(features.len().min(MAX_FEATURES)).len();
+    features.sort_by_key(|(name, _)| *name);
+    let headers = ["FEATURE", "ENTITLED", "IN USE", "FREE", "NOTE"];
+    let mut table = new_table(&headers, &headers[1..4]);
+    for (name, units) in features {
+        let [entitled, in_use, free] =
+            [units.entitled, units.in_use, units.free].map(|it| it.to_string());
+        table.add_row([name.clone(), entitled, in_use, free, feature_note(units)]);
+    }
+    let mut text = render_table_within(table, WIDTH);
+    if omitted > 0 {
+        text += &format!(
+            "Omitted, with a larger share free: {}.\n",
+            format_count(omitted as u64, "feature")
+        );
+    }
+    if overview.leaderless.is_some() {
+        text += "Without a leader, these numbers lack the other nodes, or are old.\n";
+    } else if !overview.has_exact_use() {
+        text += "These numbers are not exact, because a node has not reported.\n";
+    }
+    text
+}
+
+/// Explains why the columns of a row don't add up, and what else there is.
+fn feature_note(units: &FeatureAvailability) -> String {
+    let notes = [
+        (units.frozen.saturating_add(units.held_back), "frozen after a failover"),
+        (units.free_reserved.min(units.free), "of the free are reserved"),
+        (units.waiting, "waited for"),
+        (units.on_standby, "more in backup sets"),
+    ];
+    format_list(
+        notes.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}")),
+    )
+}
+
+fn nodes_text(overview: &ClusterOverview) -> String {
+    let mut nodes = Vec::from_iter(overview.nodes());
+    if nodes.len() < 2 {
+        return String::new();
+    }
+    nodes.sort_by_key(|node| node.lease() == v1::LeaseState::Live);
+    let omitted = nodes.split_off(nodes.len().min(MAX_NODES)).len();
+    nodes.sort_by_key(|node| node.node_id);
+    let mut table = new_table(&["ID", "NODE", "SITE", "STATE", "CALLS"], &["ID", "CALLS"]);
+    for node in nodes {
+        let leader = if overview.status.leader == Some(node.node_id) { ", leader" } else { "" };
+        let state = format!("{}{leader}", node_state_label(node, overview.leaderless.as_ref()));
+        let calls = overview.running_calls(node).map_or("-".to_owned(), |calls| calls.to_string());
+        table.add_row([
+            node.node_id.to_string(),
+            node.name.clone(),
+            node.site.clone(),
+            state,
+            calls,
+        ]);
+    }
+    let more =
+        format!("Omitted: {}. See `leasehold node list`.\n", format_count(omitted as u64, "node"));
+    render_table_within(table, WIDTH) + if omitted > 0 { &more } else { "" }
+}
+
+/// What `leasehold node list` shows at a terminal.
+pub(super) fn members_text(
+    status: &v1::StatusResponse,
+    leaderless: Option<&v1::Leaderless>,
+) -> String {
+    let mut table = new_table(&["ID", "NODE", "SITE", "STATE", "ROLE", "VERSION"], &["ID"]);
+    for node in &status.nodes {
+        table.add_row([
+            node.node_id.to_string(),
+            node.name.clone(),
+            node.site.clone(),
+            node_state_label(node, leaderless).to_owned(),
+            role_text(&node.clone().into()),
+            node.software_version.clone(),
+        ]);
+    }
+    let level = Some(status.format_level).filter(|level| *level > 0);
+    let level = level_text(level, &nodes_holding_level_back(status));
+    render_table_within(table, WIDTH)
+        + &level.map(|level| format!("\nformat level {level}\n")).unwrap_or_default()
+}
+
+fn source_text(overview: &ClusterOverview) -> String {
+    let status = &overview.status;
+    let node = overview.node_name(status.answering_node);
+    let purpose = if status.is_development { ", a node for development only" } else { "" };
+    wrap(
+        &format!("Answered by {node}{purpose}. `leasehold status --details` shows more."),
+        WIDTH,
+        "",
+        "",
+    )
+}
+
+fn labeled(severity: Severity, text: &str) -> String {
+    let label = match severity {
+        Severity::Good => "OK",
+        Severity::Warn => "WARNING",
+        Severity::Bad => "PROBLEM",
+    };
+    wrap(text, WIDTH, &format!("{label:<0$}", INDENT.len()), INDENT)
+}
+
+fn indented(text: &str) -> String {
+    wrap(text, WIDTH, INDENT, INDENT)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::tests::example_status;
+
+    #[test]
+    fn the_three_answers_come_in_their_order_and_fit_the_width() {
+        let mut status = example_status();
+        status.pools[0].withheld_reason = 0;
+        for feature in ["x".repeat(64), "y".repeat(64)] {
+            status.pools.push(v1::PoolStatus {
+                feature,
+                free_reserved: 1,
+                ..status.pools[0].clone()
+            });
+        }
+        let text = text(&ClusterOverview::from_status(status));
+        assert!(text.lines().all(|line| line.chars().count() <= WIDTH), "{text}");
+        let mut rest = text.as_str();
+        for part in [
+            "PROBLEM ",
+            "Needs you:",
+            "$ leasehold denials",
+            "outage acknowledge 3",
+            "FREE",
+            "--details",
+        ] {
+            rest = rest.split_once(part).unwrap_or_else(|| panic!("{part}: {text}")).1;
+        }
+        assert!(
+            ["epoch", "RESERVE", "term", "ms ago"].iter().all(|word| !text.contains(word)),
+            "{text}"
+        );
+    }
+}

@@ -1,0 +1,89 @@
+//! The end of the demo in a few sentences: what failed, what callers noticed, and what to try next.
+
+use leasehold_display::{format_count, format_list};
+
+use super::text::format_ms_or_seconds;
+use super::{DemoReport, OutageSummary};
+use crate::demo::SITES;
+use crate::demo::licenses::SCARCE_FEATURE;
+
+const NEXT_STEP: &str = "Next: `leasehold demo --manual` lets you kill sites yourself. `--details` shows all measurements.";
+
+impl DemoReport {
+    /// A bad verdict gets all measurements instead, because the sentences would not be true.
+    pub(in crate::demo) fn story(&self) -> String {
+        let summary = &self.summary;
+        if !summary.is_good {
+            return self.text();
+        }
+        let mut points: Vec<String> = summary.outages.iter().map(kill_text).collect();
+        points.splice(1..1, self.backup_text());
+        points.push(self.callers_text());
+        points.push(format!(
+            "The vendor bills {} of the {} recognitions that the engines did.",
+            summary.metered.billed, summary.metered.noted
+        ));
+        let points: String = points.iter().map(|point| format!("  * {point}\n")).collect();
+        format!("\nWhat happened:\n{points}\n{}\n{NEXT_STEP}", summary.verdict_text())
+    }
+
+    fn backup_text(&self) -> Option<String> {
+        let killed_ms = self.summary.outages.first()?.outage.killed_ms;
+        let after_s = self.summary.relief.lends_from_ms?.saturating_sub(killed_ms).div_ceil(1_000);
+        Some(match self.most_backup_units_in_use {
+            0 => {
+                format!("The backup set became active after {after_s} s, but no caller needed it.")
+            }
+            units => format!(
+                "The backup set became active after {after_s} s, and served up to {} at once.",
+                format_count(units, "call")
+            ),
+        })
+    }
+
+    fn callers_text(&self) -> String {
+        let summary = &self.summary;
+        let denied: u64 = summary.denied.values().sum();
+        if denied == 0 {
+            return format!("All {} callers got a license.", summary.calls_granted);
+        }
+        let needless = self.denied_needlessly;
+        let loads = needless.by_load.0.iter();
+        let loads =
+            format_list(loads.map(|load| format!("{} at {} %", load.denied, load.load_percent)));
+        let causes = [
+            (
+                denied.saturating_sub(needless.callers as u64),
+                format!("all licenses were in use. {SCARCE_FEATURE} has too few on purpose."),
+            ),
+            (
+                needless.callers.saturating_sub(needless.unexcused) as u64,
+                format!(
+                    "the idle licenses were locked at a dead node, or on their way between nodes.\n      \
+                     That hits features with few to spare: {loads} load."
+                ),
+            ),
+            (needless.unexcused as u64, "no node gave them an idle license in time.".to_owned()),
+        ];
+        let causes = causes.iter().filter(|(count, _)| *count > 0);
+        let causes: String =
+            causes.map(|(count, cause)| format!("\n    - {count} because {cause}")).collect();
+        format!(
+            "{} got a license, and {denied} did not:{causes}",
+            format_count(summary.calls_granted as u64, "caller")
+        )
+    }
+}
+
+fn kill_text(kill: &OutageSummary) -> String {
+    let outage = &kill.outage;
+    let site = SITES.get(outage.site).unwrap_or(&"");
+    let role = if outage.was_leader { ", which had the leader," } else { "" };
+    format!(
+        "Site {site}{role} was down for {} s. Its {} continued.\n    \
+         Its next caller got a license at another site after {}.",
+        (outage.downtime_ms() + 500) / 1_000,
+        format_count(outage.calls_at_its_site as u64, "running call"),
+        format_ms_or_seconds(kill.first_checkout_ms.unwrap_or(0))
+    )
+}
