@@ -11,6 +11,8 @@ def test_lost_calls_come_first_with_their_client_and_reason(one_node, sign_in):
     engine = one_node.engine(node, "asr.tier1")
     person = sign_in(node, "operator")
     person.go_to("Engines")
+    person.sees("ivr-11asr.tier1 (1)east", within="#table-clients")
+    person.follow("ivr-1")
     person.sees(re.compile(r"ivr-1127\.0\.0\.1\d+\.\d+\.\d+"), within="#table-holders")
     person.sees_no("age counts from its arrival at its node")
     person.sees_all_well()

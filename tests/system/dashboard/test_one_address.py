@@ -156,7 +156,7 @@ def test_one_sign_in_outlasts_a_rolling_restart_and_a_dead_node(behind_nginx, en
     dead, living = cluster.leader(), cluster.followers()
     dead.kill()
     assert is_served_by(person, living)
-    person.sees("2 of 3 sites", within="#health")
+    person.sees(f"Site {dead.site} is down", within="#health")
     person.open("/change", what="drain", of=dead.site)
     person.confirm(f"Drain {dead.site}", "it is down")
     person.screenshot("behind-nginx")

@@ -15,7 +15,7 @@ import requests
 import yaml
 from cluster import PATIENCE_S, PROGRAMS, ROOT, run, until
 
-OPENAPI_FILE = ROOT / "crates/vendor/license-node/openapi.yaml"
+OPENAPI_FILE = ROOT / "crates/cloud/license-node/openapi.yaml"
 OPENAPI = yaml.safe_load(OPENAPI_FILE.read_text())
 OPERATIONS = {
     (method.upper(), path): operation

@@ -19,7 +19,7 @@ def sold_units(node, installation):
 
 def test_the_openapi_file_is_served_and_has_each_route_with_its_method(node):
     assert requests.get(f"{node.url}/openapi.yaml").content == OPENAPI_FILE.read_bytes()
-    source = (ROOT / "crates/vendor/license-node/src/portal/api/mod.rs").read_text()
+    source = (ROOT / "crates/cloud/license-node/src/portal/api/mod.rs").read_text()
     routes = re.findall(r'\(\s*"(/\S+)",\s+(\w+)\(', source)
     assert {(method.upper(), path) for path, method in routes} == set(OPERATIONS)
 

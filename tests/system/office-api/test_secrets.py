@@ -10,7 +10,7 @@ import requests
 from cluster import PATIENCE_S, ROOT
 from license_node import OPERATIONS, LicenseNode
 
-SOURCES = ROOT / "crates/vendor/license-node/src"
+SOURCES = ROOT / "crates/cloud/license-node/src"
 
 
 def new_link(node, role):

@@ -43,7 +43,9 @@ pub(super) async fn page(context: &PageContext) -> Page {
             .unwrap_or_else(|status| vec![failure_block(&status)]),
     );
     let mut sections = vec![Section::new("Who holds licenses", blocks).with_age(JUST_FETCHED_TEXT)];
-    if ["client", "processes", "holders.page"].iter().any(|name| !text(name).is_empty()) {
+    // Only the page without any choice is limited to the totals.
+    let choices = ["client", "feature", "holders.page", "order", "processes", "site", "tenant"];
+    if choices.iter().any(|name| !text(name).is_empty()) {
         let processes = fetch_holders(context, request).await;
         let blocks = processes.map(|(_, blocks)| {
             blocks.into_iter().chain([Block::command("who --by engine")]).collect()

@@ -1,4 +1,4 @@
-//! Tables for the policy's file, and the timing of evictions. `crates/operate/leasehold/tests/program` has
+//! Tables for the policy's file, and the timing of evictions. `crates/programs/leasehold/tests/program` has
 //! the commands at a real node.
 
 use leasehold_ledger::id::TenantId;
