@@ -7,14 +7,21 @@ const SKIPPED_PAGES: [(&str, &str); 1] = [(
     "troubleshooting.md",
     "its commands are for a broken cluster under systemd, on several machines",
 )];
-/// Pages whose commands begin in an empty folder.
-const STANDALONE_PAGES: [&str; 6] = [
-    "reference/configuration.md",
-    "start/development-node.md",
-    "operate/install.md",
-    "vendor/license-node.md",
-    "vendor/api.md",
-    "operate/tenants.md",
+/// Pages whose commands begin in an empty folder. The pages of one list run in one shell.
+const STANDALONE_PAGES: [&[&str]; 6] = [
+    &["reference/configuration.md"],
+    &["start/development-node.md"],
+    &["operate/install.md"],
+    &[
+        "vendor/license-node.md",
+        "vendor/sales.md",
+        "vendor/billing.md",
+        "vendor/support.md",
+        "vendor/backup.md",
+        "vendor/keys.md",
+    ],
+    &["vendor/api.md"],
+    &["operate/tenants.md"],
 ];
 const TUTORIAL: &str = "start/tutorial.md";
 /// Pages whose commands continue with the three nodes of the tutorial.
@@ -51,8 +58,8 @@ async fn the_commands_about_sites_work_after_the_tutorial() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commands_of_other_pages_work_in_an_empty_folder() {
-    for page in STANDALONE_PAGES {
-        run_pages(&[page]).await;
+    for pages in STANDALONE_PAGES {
+        run_pages(pages).await;
     }
 }
 
@@ -68,7 +75,7 @@ fn every_page_with_commands_is_run_or_left_out_for_a_reason() {
             continue;
         }
         let is_known = name == TUTORIAL
-            || STANDALONE_PAGES.contains(&name)
+            || STANDALONE_PAGES.iter().any(|pages| pages.contains(&name))
             || PAGES_AFTER_TUTORIAL.iter().any(|pages| pages.contains(&name))
             || SKIPPED_PAGES.iter().any(|(page, _)| *page == name);
         assert!(is_known, "no test runs the commands of {name}");
