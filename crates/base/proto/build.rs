@@ -1,10 +1,10 @@
-//! Generates the gRPC code from the recorded API of release 0.3.0.
+//! Generates the gRPC code from the API of release 0.3.0, whose descriptors never change.
 
 use std::error::Error;
 
 use prost::Message;
 
-const RELEASED_API: &[u8] = include_bytes!("../../../tests/releases/3-4f93cfe5/api.binpb");
+const RELEASED_API: &[u8] = include_bytes!("api-0.3.0.binpb");
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=build.rs");

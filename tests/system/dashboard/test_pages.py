@@ -135,7 +135,7 @@ def test_a_phone_opens_the_menu_without_script(node, sign_in):
 
 def test_engines_are_sorted_by_name_and_found_by_a_part_of_it(node, sign_in):
     person = sign_in(node, "viewer")
-    first_client = person.page.locator("#table-holders td").first
+    first_client = person.page.locator("#table-clients td").first
     for fields, client in [({}, TYPED), ({"order": "units"}, "ivr-1"), ({"client": "VR"}, "ivr-1")]:
         person.open("/engines", **fields)
         expect(first_client).to_have_text(client)
@@ -166,7 +166,8 @@ def test_what_people_typed_appears_as_text(node, sign_in):
     person = sign_in(node, "viewer")
     for path, fields, within in [
         ("/", {}, "#needs-you"),
-        ("/engines", {}, "#table-holders"),
+        ("/engines", {}, "#table-clients"),
+        ("/engines", {"processes": "yes"}, "#table-holders"),
         ("/feature", {"name": "asr.tier2"}, "#who-holds-it"),
         ("/denials", {}, "#last-denials"),
         ("/events", {}, "#events"),
@@ -232,9 +233,9 @@ def test_a_live_page_keeps_the_focus_and_what_is_typed(node, sign_in):
     field = person.page.get_by_label("Client name")
     field.press_sequentially("iv")
     node.as_engine("checkout", "asr.tier1", holder="ivr-2")
-    person.sees("ivr-2", within="#table-holders")
+    person.sees("ivr-2", within="#table-clients")
     person.page.keyboard.type("r-2\n")
-    person.sees_no("ivr-1", within="#table-holders")
+    person.sees_no("ivr-1", within="#table-clients")
     expect(field).to_have_value("ivr-2")
 
 

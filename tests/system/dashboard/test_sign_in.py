@@ -145,7 +145,7 @@ def test_a_page_outlives_the_leader_and_says_when_its_own_node_is_gone(three_sit
     until(
         "another leader", lambda: (node.ask("status") or {}).get("leader") not in (None, leader.id)
     )
-    person.sees("Calls get licenses at 2 of 3 sites.")
+    person.sees(f"Calls get licenses. Site {leader.site} is down.")
     person.sees_no(f"Leader: {leader.name}")
     expect(person.page.locator("#stale")).to_be_empty()
     node.kill()

@@ -193,7 +193,7 @@ def test_a_dead_node_freezes_permits_and_confirms_no_policy(
     engine.die()
     failing.kill()
     expect(cells(person, "dialer").nth(5)).to_have_text("4")
-    expect(cells(person, "dialer").nth(2)).to_have_text("?")
+    expect(cells(person, "dialer").nth(2)).to_have_text("0*")
     apply_policy(follower, policy.replace("4", "6"), "--wait", "1s")
     warning = f"Node {failing.name} has not confirmed revision 2"
     person.sees(warning, within="#policy")

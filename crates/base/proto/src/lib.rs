@@ -33,5 +33,4 @@ mod generated {
 }
 
 /// Describes every message and service, for gRPC reflection.
-pub const FILE_DESCRIPTOR_SET: &[u8] =
-    include_bytes!("../../../../tests/releases/3-4f93cfe5/api.binpb");
+pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("../api-0.3.0.binpb");

@@ -27,7 +27,8 @@ pub struct InvalidDate {
 
 const EXPECTED_FORMAT: &str = "a day of the years 1970 to 9999 in quotes, such as \"2027-12-31\"";
 const YEAR_MIN: u16 = 1970;
-const DAY_MS: u64 = 86_400_000;
+/// A day in Unix time, which has no leap seconds.
+pub const DAY_MS: u64 = 86_400_000;
 const MONTH_DAYS: [u8; 12] = [31, 28, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
 
 impl Date {

@@ -3,8 +3,7 @@
 //! (`joint.rs`).
 //!
 //! This file only executes changes. `node/src/membership` decides when to make them. A joining node
-//! is first recorded in the ledger (the replicated state machine), and then added to Raft as a
-//! learner.
+//! is first recorded in the ledger, and then added to Raft as a learner.
 
 use std::collections::{BTreeMap, BTreeSet};
 

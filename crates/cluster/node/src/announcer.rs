@@ -1,6 +1,5 @@
 //! Registers this process with the cluster at each start. It proposes one `Announce` command with
-//! the node's version, addresses and host facts, and retries until the ledger (the Raft state
-//! machine) has accepted it.
+//! the node's version, addresses and host facts, and retries until the ledger has accepted it.
 
 use std::time::Duration;
 

@@ -5,22 +5,69 @@
 
 use leasehold_wire::v1;
 
+/// The kinds of events by which screens follow a failover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FailoverEvent {
+    NodeUp,
+    NodeDown,
+    NodeStopped,
+    NodeIsolated,
+    NodeReconnected,
+    NodeFenced,
+    NewLeader,
+    SiteDown,
+    SiteUp,
+    SiteRecovered,
+    SiteDrained,
+    BackupActivated,
+}
+
+impl FailoverEvent {
+    /// Returns `None` for an event of another kind.
+    #[must_use]
+    pub fn of(event: &v1::Event) -> Option<Self> {
+        Some(match event.kind.as_str() {
+            "lease.opened" => Self::NodeUp,
+            "lease.ended" => Self::NodeDown,
+            "lease.closed" => Self::NodeStopped,
+            "node.alone" => Self::NodeIsolated,
+            "node.heard" => Self::NodeReconnected,
+            "node.fenced" => Self::NodeFenced,
+            "node.leads" => Self::NewLeader,
+            "site.down" => Self::SiteDown,
+            "site.up" => Self::SiteUp,
+            "site.well" => Self::SiteRecovered,
+            "site.drained" => Self::SiteDrained,
+            "set.activated" => Self::BackupActivated,
+            _ => return None,
+        })
+    }
+
+    #[must_use]
+    pub fn is_kind_of(self, event: &v1::Event) -> bool {
+        Self::of(event) == Some(self)
+    }
+}
+
 /// Events of other kinds keep the API's text.
 #[must_use]
 pub fn describe_event(event: &v1::Event) -> String {
-    let v1::Event { kind, text, node_id: node, site, set, .. } = event;
-    match kind.as_str() {
-        "lease.opened" => format!("node {node} is up"),
-        "lease.ended" => format!("node {node} is down"),
-        "lease.closed" => format!("node {node} was stopped"),
-        "node.alone" => format!("node {node} is down or isolated, and keeps its own site's units"),
-        "node.heard" => format!("node {node} is up, and no longer isolated"),
-        "node.leads" => format!("node {node} became the leader"),
-        "node.fenced" => text.split(';').next().unwrap_or_default().to_owned(),
-        "site.down" => format!("site {site} is down"),
-        "site.up" => format!("site {site} is up again"),
-        "site.well" => format!("site {site} has stayed up, so its failover ends"),
-        "set.activated" => format!("backup set {set} is active"),
-        _ => text.clone(),
+    let v1::Event { text, node_id: node, site, set, .. } = event;
+    let Some(kind) = FailoverEvent::of(event) else { return text.clone() };
+    match kind {
+        FailoverEvent::NodeUp => format!("node {node} is up"),
+        FailoverEvent::NodeDown => format!("node {node} is down"),
+        FailoverEvent::NodeStopped => format!("node {node} was stopped"),
+        FailoverEvent::NodeIsolated => {
+            format!("node {node} is down or isolated, and keeps its own site's units")
+        }
+        FailoverEvent::NodeReconnected => format!("node {node} is up, and no longer isolated"),
+        FailoverEvent::NodeFenced => text.split(';').next().unwrap_or_default().to_owned(),
+        FailoverEvent::NewLeader => format!("node {node} became the leader"),
+        FailoverEvent::SiteDown => format!("site {site} is down"),
+        FailoverEvent::SiteUp => format!("site {site} is up again"),
+        FailoverEvent::SiteRecovered => format!("site {site} has stayed up, so its failover ends"),
+        FailoverEvent::SiteDrained => text.clone(),
+        FailoverEvent::BackupActivated => format!("backup set {set} is active"),
     }
 }

@@ -33,7 +33,7 @@ pub use denials::{
     policy_rule_name, reason_name,
 };
 pub use diagnostics::{diagnostic_result_name, diagnostic_step_label, diagnostic_step_name};
-pub use events::describe_event;
+pub use events::{FailoverEvent, describe_event};
 pub use format::{
     configured_time_zone, format_count, format_distinct_minute, format_duration, format_enum_name,
     format_list, format_local_minute, format_local_time, format_rough_duration, format_tenths,

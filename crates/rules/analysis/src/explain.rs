@@ -1,5 +1,4 @@
-//! A test oracle for denials: derives from the ledger (the replicated license state) why a site
-//! gets no units of a feature.
+//! A test oracle for denials: derives from the ledger why a site gets no units of a feature.
 //!
 //! In production, each node decides this from its cached summary of the ledger. The simulator and
 //! the tests compare each denial with the answer of this module, which evaluates the same facts

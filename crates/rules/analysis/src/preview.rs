@@ -1,5 +1,5 @@
 //! A dry run of an operator's command, for the admin service. It applies the command to a copy of
-//! the ledger (the replicated license state), and compares the copy with the original.
+//! the ledger, and compares the copy with the original.
 //!
 //! The comparison shows which sites would gain or lose the right to *draw* from a license set:
 //! to take its free units for their nodes to grant.

@@ -239,8 +239,8 @@ impl Grantor {
     }
 
     /// Attributes an engine's numbered usage report to the features of its checkout. The grantor
-    /// does not count the result. The caller passes it to the ledger (the replicated state
-    /// machine), which uses the report's number to ignore duplicates.
+    /// does not count the result. The caller passes it to the ledger, which uses the report's
+    /// number to ignore duplicates.
     ///
     /// # Errors
     /// The receipt is invalid, or this node may lack the key that verifies it: see

@@ -77,8 +77,8 @@ pub struct GrantorStatus {
     pub replaced_lines: usize,
     /// Another process of this node has a lease. This process waits until that lease has ended.
     pub is_blocked_by_other_process: bool,
-    /// Set after the ledger (the replicated state machine) was restored from a backup. Until this
-    /// moment the grantor grants nothing, because checkouts that the ledger has lost may still run.
+    /// Set after the ledger was restored from a backup. Until this moment the grantor grants
+    /// nothing, because checkouts that the ledger has lost may still run.
     pub restore_wait_until: Option<Moment>,
     /// An operator blocks this node from granting units.
     pub is_fenced: bool,

@@ -1,6 +1,6 @@
-//! One process's replica of the ledger (the Raft state machine), plus state that is not
-//! replicated: when this process applied each heartbeat and freeze, and whether its ledger agrees
-//! with those of the other nodes. Committed log entries enter through [`Replica::apply`].
+//! One process's replica of the ledger, plus state that is not replicated: when this process
+//! applied each heartbeat and freeze, and whether its ledger agrees with those of the other nodes.
+//! Committed log entries enter through [`Replica::apply`].
 //!
 //! The applied times drive the leader's timeouts. A leader may end a lease one lease duration (plus
 //! an allowance for clock drift) after it has applied the newest heartbeat itself. The node's

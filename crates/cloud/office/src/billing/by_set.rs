@@ -16,9 +16,46 @@ use crate::billing::{Account, Counts, Period, StatementRow, lower, minus, plus};
 pub const UNDELIVERED_NOTE: &str = "on these days, burst use met ordered units that the cluster did not have \
     yet, so the customer may pay twice";
 
-/// The three [`Counts`], and then the unit-seconds and the sum of the daily peaks of a burst set.
-pub(crate) type SetAmounts = [i64; 5];
 pub(crate) type UsageByPool = BTreeMap<NamedPool, Vec<PeriodUsage>>;
+
+/// What is billed for one feature of one set. Databases store it as a list of five numbers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredAmounts", into = "StoredAmounts")]
+pub(crate) struct SetAmounts {
+    work: Counts,
+    burst_seconds: i64,
+    burst_peak_sum: i64,
+}
+
+/// The three [`Counts`], and then the two numbers of a burst set.
+pub(crate) type StoredAmounts = [i64; 5];
+
+impl From<StoredAmounts> for SetAmounts {
+    fn from([work @ .., burst_seconds, burst_peak_sum]: StoredAmounts) -> Self {
+        Self { work, burst_seconds, burst_peak_sum }
+    }
+}
+
+impl From<SetAmounts> for StoredAmounts {
+    fn from(SetAmounts { work, burst_seconds, burst_peak_sum }: SetAmounts) -> Self {
+        let [recognitions, syntheses, cpa_results] = work;
+        [recognitions, syntheses, cpa_results, burst_seconds, burst_peak_sum]
+    }
+}
+
+impl SetAmounts {
+    fn plus(self, other: Self) -> Self {
+        plus::<5>(self.into(), other.into()).into()
+    }
+
+    fn minus(self, other: Self) -> Self {
+        minus::<5>(self.into(), other.into()).into()
+    }
+
+    fn at_most(self, other: Self) -> Self {
+        lower::<5>(self.into(), other.into()).into()
+    }
+}
 
 pub(crate) struct PeriodUsage {
     /// `None`: before the statement's month, or not known.
@@ -54,7 +91,11 @@ impl SetRow {
         (feature, kind, period): (&FeatureId, SetKind, Period),
         amounts: SetAmounts,
     ) -> Self {
-        let [recognitions, syntheses, cpa_results, burst_seconds, burst_peak_sum] = amounts;
+        let SetAmounts {
+            work: [recognitions, syntheses, cpa_results],
+            burst_seconds,
+            burst_peak_sum,
+        } = amounts;
         let work = StatementRow {
             account: account.clone(),
             feature: feature.clone(),
@@ -83,8 +124,8 @@ impl SetRow {
     }
 
     fn amounts(&self) -> SetAmounts {
-        let [recognitions, syntheses, cpa_results] = self.work.counts();
-        [recognitions, syntheses, cpa_results, self.burst_seconds, self.burst_peak_sum]
+        let Self { burst_seconds, burst_peak_sum, .. } = *self;
+        SetAmounts { work: self.work.counts(), burst_seconds, burst_peak_sum }
     }
 }
 
@@ -94,7 +135,7 @@ impl BilledBySet {
             rows.chunk_by(|one, other| one.work.account.cluster == other.work.account.cluster)
         {
             let billed = self.0.entry(rows[0].work.account.cluster.clone()).or_default();
-            let mut sums: BTreeMap<_, _> = billed.drain(..).collect();
+            let mut sums: BTreeMap<_, SetAmounts> = billed.drain(..).collect();
             for row in rows {
                 let Some(set) = row.set.clone() else { continue };
                 let sum = sums
@@ -104,7 +145,7 @@ impl BilledBySet {
                         feature: row.work.feature.clone(),
                     })
                     .or_default();
-                *sum = plus(*sum, row.amounts());
+                *sum = sum.plus(row.amounts());
             }
             billed.extend(sums);
         }
@@ -136,14 +177,18 @@ fn pool_rows(
     billed: SetAmounts,
 ) -> [SetRow; 2] {
     let sum = |selects: fn(&&PeriodUsage) -> bool| {
-        periods.iter().filter(selects).map(|usage| usage.amounts).fold(SetAmounts::default(), plus)
+        periods
+            .iter()
+            .filter(selects)
+            .map(|usage| usage.amounts)
+            .fold(SetAmounts::default(), SetAmounts::plus)
     };
     let this_month = sum(|usage| !usage.is_rehearsal && usage.day_in_month.is_some());
     // A restored database may lack usage that was billed. That is no reason for a credit.
-    let billed = lower(billed, sum(|_| true));
-    let earlier = minus(sum(|usage| !usage.is_rehearsal && usage.day_in_month.is_none()), billed);
+    let billed = billed.at_most(sum(|_| true));
+    let earlier = sum(|usage| !usage.is_rehearsal && usage.day_in_month.is_none()).minus(billed);
     let peaks = periods.iter().filter_map(|usage| {
-        let [.., peak] = usage.amounts;
+        let peak = usage.amounts.burst_peak_sum;
         (!usage.is_rehearsal && peak > 0).then_some((usage.day_in_month?, peak))
     });
     let row = |period, amounts| {
@@ -163,8 +208,8 @@ fn remainder_rows(account: &Account, totals: &[StatementRow], by_set: &[SetRow])
         *counts = minus(*counts, work.counts());
     }
     left.into_iter()
-        .map(|(key, [recognitions, syntheses, cpa_results])| {
-            SetRow::new(account, None, key, [recognitions, syntheses, cpa_results, 0, 0])
+        .map(|(key, work)| {
+            SetRow::new(account, None, key, SetAmounts { work, ..SetAmounts::default() })
         })
         .collect()
 }

@@ -8,10 +8,10 @@ use sqlx::{AssertSqlSafe, Row as _};
 
 use super::usage::{latest_day, parse_kind};
 use super::{Connection, WriteTransaction, to_sql_integer};
-use crate::billing::by_set::{PeriodUsage, SetAmounts, UsageByPool};
+use crate::billing::by_set::{PeriodUsage, StoredAmounts, UsageByPool};
 use crate::calendar::Month;
 
-/// In the order of [`SetAmounts`].
+/// In the order of [`StoredAmounts`].
 const COLUMNS: [&str; 5] =
     ["recognitions", "syntheses", "cpa_results", "burst_seconds", "burst_peak"];
 
@@ -82,7 +82,7 @@ pub(crate) async fn for_statement(
             kind: parse_kind(row.try_get("kind")?),
             feature: row.try_get::<&str, _>("feature")?.parse()?,
         };
-        let mut amounts = SetAmounts::default();
+        let mut amounts = StoredAmounts::default();
         #[allow(
             clippy::cast_possible_truncation,
             reason = "a sum of whole numbers, and the cast saturates"
@@ -93,7 +93,7 @@ pub(crate) async fn for_statement(
         let usage = PeriodUsage {
             day_in_month: row.try_get::<&str, _>("day_in_month")?.parse().ok(),
             is_rehearsal: row.try_get::<i64, _>("is_rehearsal")? != 0,
-            amounts,
+            amounts: amounts.into(),
         };
         by_cluster.entry(row.try_get("cluster")?).or_default().entry(pool).or_default().push(usage);
     }

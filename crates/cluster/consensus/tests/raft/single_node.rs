@@ -1,9 +1,9 @@
 //! Tests a Raft cluster of one node on a real disk. Every acknowledged write must survive restarts,
 //! snapshots and log purges, and a node whose state is unusable must fail instead of serving.
 //!
-//! The writes are commands for the ledger, the replicated state machine. `bootstrap_command`
-//! initializes it, and is rejected without effect when repeated. `admit_command(n)` records node
-//! `n`, so the number of nodes shows which writes have survived.
+//! The writes are commands for the ledger. `bootstrap_command` initializes it, and is rejected
+//! without effect when repeated. `admit_command(n)` records node `n`, so the number of nodes shows
+//! which writes have survived.
 
 use std::time::{Duration, Instant};
 

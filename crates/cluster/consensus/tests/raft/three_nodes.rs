@@ -3,7 +3,7 @@
 //!
 //! `start_three` returns the running nodes by id, and their addresses for restarts. Tests stop a
 //! node by removing it from that map. They write with `bootstrap_command` and `admit_command`, and
-//! then compare the ledgers (the replicated state) of all nodes with `assert_all_equal`.
+//! then compare the ledgers of all nodes with `assert_all_equal`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

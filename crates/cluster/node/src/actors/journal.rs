@@ -3,8 +3,8 @@
 //! It polls the grantor (the actor that grants licenses) for new usage counts, and saves them to a
 //! [`Journal`] on disk. The journal also stores the usage reports that engines (the licensed
 //! programs) send directly. Periodically the actor seals the counts into a numbered *segment* and
-//! proposes that to the ledger (the Raft state machine), which *aggregates* it: it adds each
-//! segment to the cluster's totals exactly once.
+//! proposes that to the ledger, which *aggregates* it: it adds each segment to the cluster's totals
+//! exactly once.
 //!
 //! If the journal can't be saved, it stays in memory, and the actor retries. Only saved segments
 //! are sent to the ledger. Neither granting nor Raft ever waits for this actor. If this actor

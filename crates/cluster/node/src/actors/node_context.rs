@@ -3,7 +3,7 @@
 //!
 //! The actors and the gRPC services use it, so they need not know where the leader is. The grantor
 //! is the actor that grants license units to engines, and the allocator is the leader's actor that
-//! allocates units and leases to the nodes. The ledger is the Raft state machine.
+//! allocates units and leases to the nodes.
 //!
 //! ```text
 //!  grantor ── open, heartbeat, operate ─┐                  ┌─▶ local allocator, proposals, grantor

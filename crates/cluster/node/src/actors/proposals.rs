@@ -1,6 +1,6 @@
 //! Group commit for Raft proposals. Only a few commits may be in flight at a time, and the commands
 //! that arrive meanwhile are batched into the next log entry. The leader's actors and services
-//! propose their commands for the ledger (the Raft state machine) through [`ProposalsHandle`].
+//! propose their commands for the ledger through [`ProposalsHandle`].
 //!
 //! Commands that open and renew node leases have their own mailbox, entries and commit slots. So
 //! no lease expires because its renewal waits behind other commands. And on slow disks, where leases

@@ -2,7 +2,7 @@
 //!
 //! The state machine decides when the cluster reports its usage to the vendor's server. This actor
 //! performs its effects: it sends the requests to the vendor, and proposes the resulting commands
-//! to the ledger (the Raft state machine). At every node, it also proposes the versions of engines.
+//! to the ledger. At every node, it also proposes the versions of engines.
 //!
 //! The [`VendorSync`] exists only while this node leads and has applied an entry of its own term.
 //! No failure of this actor ever stops Raft or the granting of licenses.

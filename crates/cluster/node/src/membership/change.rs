@@ -2,11 +2,11 @@
 //! address. An operator or a joining node asks for them. To *fence* a node is to end its lease, so
 //! that it grants no licenses, and to keep it from opening another one.
 //!
-//! A cluster has two records of its members. The ledger (the Raft state machine) says which nodes
-//! may grant licenses. Raft's membership says which nodes have the log and a vote. A new node is
-//! added to the ledger first, and to Raft after that. A node that leaves is removed from the ledger
-//! first, which ends its lease, and from Raft after that. If a change is interrupted between the
-//! two, the leader's [reconciliation loop](super::reconcile) completes it.
+//! A cluster has two records of its members. The ledger says which nodes may grant licenses. Raft's
+//! membership says which nodes have the log and a vote. A new node is added to the ledger first,
+//! and to Raft after that. A node that leaves is removed from the ledger first, which ends its
+//! lease, and from Raft after that. If a change is interrupted between the two, the leader's
+//! [reconciliation loop](super::reconcile) completes it.
 //!
 //! An [`OperatorOrder`] says who asked for a change, and why. It is recorded in the event log.
 

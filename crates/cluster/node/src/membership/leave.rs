@@ -93,10 +93,7 @@ impl Membership {
             self.known_addresses().into_iter().map(ask).collect();
         while let Some(mut found) = answers.next().await {
             let Some((address, answer)) = found.pop() else { continue };
-            let continues = standing_in(&answer).map_or(answer.is_removed, |other| {
-                other.has_leader && (answer.is_removed || other.hash != hash_generation(generation))
-            });
-            if continues {
+            if is_of_continuing_cluster(&answer, generation) {
                 let mut client = self.connect(&address, None, LEAVE_TIMEOUT).await?;
                 return Ok(client.leave(request).await?.into_inner());
             }
@@ -130,7 +127,9 @@ impl Membership {
             Err(status) if status.code() == Code::FailedPrecondition => status.message().to_owned(),
             Err(status) => return Err(status),
         };
-        Ok(wire::LeaveResponse { usage_refusal, may_return: was_lost || !is_removed })
+        // A recovery leaves nodes out without an operator's order to remove them.
+        let may_return = was_lost || !is_removed;
+        Ok(wire::LeaveResponse { usage_refusal, may_return })
     }
 
     /// Totals can't be merged, so what another generation has added to its own is missing here.
@@ -143,6 +142,7 @@ impl Membership {
             let mut all_totals = replica.ledger.usage().all_totals();
             all_totals.any(|totals| totals.series == series && totals.counted.is_at_least(&counted))
         });
+        // After a split brain, both sides have added to the series, so higher numbers prove nothing.
         if has_them && !request.ends_split_brain {
             return Ok(());
         }
@@ -169,6 +169,17 @@ impl Membership {
     }
 }
 
+/// Whether the answering node can take this node's last request.
+fn is_of_continuing_cluster(answer: &wire::DescribeResponse, own_generation: Generation) -> bool {
+    // An older version states no generation. It continues if it has recorded this node's removal.
+    let Some(other) = standing_in(answer) else { return answer.is_removed };
+    // The winner of a split brain may never have known this node, so it lists no removal.
+    let is_other_generation = other.hash != hash_generation(own_generation);
+    let has_left_this_node_out = answer.is_removed || is_other_generation;
+    // Only a cluster with a leader can commit the usage.
+    has_left_this_node_out && other.has_leader
+}
+
 /// The commands that free the units of a removed node early.
 fn confirmations_of(ledger: &Ledger, node: NodeId, request: &wire::LeaveRequest) -> Vec<Command> {
     let lease = ledger.node(node).and_then(|record| record.lease.as_ref());
@@ -182,8 +193,10 @@ fn confirmations_of(ledger: &Ledger, node: NodeId, request: &wire::LeaveRequest)
     if is_holder {
         commands.push(Command::ConfirmStopped { node, epoch });
     }
-    // Unlimited units belong to the data directory, which a reboot does not change.
-    if ledger.holds_unlimited(node) && (is_holder || !request.ends_split_brain) {
+    // Unlimited units belong to the data directory, so a later process may give them up, too. But the
+    // other side of a split brain may run on a copy of that directory.
+    let has_original_directory = is_holder || !request.ends_split_brain;
+    if ledger.holds_unlimited(node) && has_original_directory {
         commands.push(Command::Holder {
             node,
             step: HolderStep::Surrender { epoch, used: Vec::new() },

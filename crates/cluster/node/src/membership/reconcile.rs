@@ -1,8 +1,8 @@
 //! The membership reconciliation loop, which runs on every node.
 //!
 //! The leader promotes learners that have caught up, and completes changes that an earlier leader
-//! left half done. It hands over leadership if its ledger (the Raft state machine) has diverged, if
-//! its disk is slow, if it is being removed, or if it can't reach the vendor's server.
+//! left half done. It hands over leadership if its ledger has diverged, if its disk is slow, if it
+//! is being removed, or if it can't reach the vendor's server.
 
 use std::time::Duration;
 

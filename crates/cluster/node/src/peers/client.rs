@@ -9,7 +9,7 @@
 //! * `Survey` serves the queries that operators fan out to all nodes.
 //!
 //! A *checkout* is a grant of units to an engine (a licensed program), and a *receipt* is the
-//! engine's proof of it. The *ledger* is the Raft state machine.
+//! engine's proof of it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -7,7 +7,7 @@
 //! * `History`: replication of the usage history.
 //!
 //! A *checkout* is a grant of units to an engine (a licensed program), and a *receipt* is the
-//! engine's proof of it. The *ledger* is the Raft state machine.
+//! engine's proof of it.
 
 use bytes::Bytes;
 use leasehold_consensus::{PeerCertificate, node_removed_status};

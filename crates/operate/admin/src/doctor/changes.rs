@@ -26,7 +26,7 @@ const PRESENT_TENSE: [&str; 3] = ["passes", "fails", "warns"];
 const PAST_TENSE: [&str; 3] = ["passed", "failed", "warned"];
 
 /// The paths that differ between two runs. Times are not compared, because they always differ.
-pub(super) fn diff_runs(before: &RunOutline<'_>, now: &RunOutline<'_>) -> Vec<DiagnosticChange> {
+pub(super) fn diff_runs(before: &RunOutline, now: &RunOutline) -> Vec<DiagnosticChange> {
     // Skip a node that took part in only one of the runs. Otherwise all of its paths would be
     // reported as new or gone.
     let nodes_in_both = &checking_nodes(before) & &checking_nodes(now);
@@ -45,27 +45,24 @@ pub(super) fn diff_runs(before: &RunOutline<'_>, now: &RunOutline<'_>) -> Vec<Di
 }
 
 /// The paths that begin at one of `nodes`, sorted by key.
-fn sorted_paths<'a>(run: &'a RunOutline<'_>, nodes: &BTreeSet<u64>) -> Vec<&'a PathOutline<'a>> {
+fn sorted_paths<'a>(run: &'a RunOutline, nodes: &BTreeSet<u64>) -> Vec<&'a PathOutline> {
     let mut paths = Vec::from_iter(run.paths.iter().filter(|path| nodes.contains(&path.from_node)));
     paths.sort_by_key(|path| path_key(path));
     paths
 }
 
 /// The nodes that checked their own paths in this run.
-fn checking_nodes(run: &RunOutline<'_>) -> BTreeSet<u64> {
+fn checking_nodes(run: &RunOutline) -> BTreeSet<u64> {
     let by_source = run.paths.chunk_by(|path, next| path.from_node == next.from_node);
     by_source.map(|paths| paths[0].from_node).chain([run.summary.node_id]).collect()
 }
 
-fn path_key<'a>(path: &PathOutline<'a>) -> DiagnosticPathKey<'a> {
-    let vendor_url = (path.to_node == VENDOR_NODE_ID).then_some(path.address);
+fn path_key(path: &PathOutline) -> DiagnosticPathKey<'_> {
+    let vendor_url = (path.to_node == VENDOR_NODE_ID).then_some(path.address.as_str());
     (path.from_node, path.to_node, vendor_url)
 }
 
-fn diff_path(
-    before: Option<&PathOutline<'_>>,
-    now: Option<&PathOutline<'_>>,
-) -> Option<DiagnosticChange> {
+fn diff_path(before: Option<&PathOutline>, now: Option<&PathOutline>) -> Option<DiagnosticChange> {
     let text = match (before, now) {
         (Some(before), Some(now)) => describe_difference(before, now)?,
         (None, Some(now)) => {
@@ -76,7 +73,7 @@ fn diff_path(
     };
     let PathOutline { from_node, to_node, address, .. } = now.or(before)?;
     // A run that lacks the path gets the result 0, which is `Unspecified`.
-    let result = |path: Option<&PathOutline<'_>>| path.map_or(0, |path| path.result);
+    let result = |path: Option<&PathOutline>| path.map_or(0, |path| path.result);
     Some(DiagnosticChange {
         from_node: *from_node,
         to_node: *to_node,
@@ -88,7 +85,7 @@ fn diff_path(
 }
 
 /// Describes how a path that is in both runs has changed. `None` if it has not.
-fn describe_difference(before: &PathOutline<'_>, now: &PathOutline<'_>) -> Option<String> {
+fn describe_difference(before: &PathOutline, now: &PathOutline) -> Option<String> {
     let current_result = || describe_result(now, PRESENT_TENSE);
     let outcome = |step: &DiagnosticStep| (step.kind, step.result);
     if !before.problems.iter().map(outcome).eq(now.problems.iter().map(outcome)) {
@@ -116,7 +113,7 @@ fn describe_difference(before: &PathOutline<'_>, now: &PathOutline<'_>) -> Optio
 }
 
 /// Summarizes a path in the given tense, such as `fails at “connection”`.
-fn describe_result(path: &PathOutline<'_>, [passes, fails, warns]: [&str; 3]) -> impl Display {
+fn describe_result(path: &PathOutline, [passes, fails, warns]: [&str; 3]) -> impl Display {
     fmt::from_fn(move |formatter| {
         if path.problems.is_empty() {
             return formatter.write_str(passes);

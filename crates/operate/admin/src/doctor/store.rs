@@ -126,7 +126,7 @@ impl DiagnosticRunStore {
     /// Returns the changes since the first of `baselines` that can be read, and its number.
     fn compare(
         &self,
-        run: &RunOutline<'_>,
+        run: &RunOutline,
         baselines: &[u64],
     ) -> Option<(Vec<v1::DiagnosticChange>, u64)> {
         baselines.iter().find_map(|&number| {
@@ -162,7 +162,7 @@ impl DiagnosticRunStore {
     }
 
     /// Passes a stored run to `decode`. `None`: it is missing or malformed.
-    fn read<T>(&self, number: u64, decode: impl FnOnce(EncodedRun<'_>) -> Option<T>) -> Option<T> {
+    fn read<T>(&self, number: u64, decode: impl FnOnce(EncodedRun) -> Option<T>) -> Option<T> {
         let bytes = fs::read(self.path(number)).ok()?;
         let run = EncodedRun::split(bytes.strip_prefix(FILE_HEADER)?)?;
         if run.summary.number == number { decode(run) } else { None }
@@ -189,7 +189,7 @@ impl DiagnosticRunStore {
 }
 
 /// The run with the paths and steps that a request asks for. `None`: a step is malformed.
-fn select_paths(run: RunOutline<'_>, request: v1::ShowDiagnosticsRequest) -> Option<DiagnosticRun> {
+fn select_paths(run: RunOutline, request: v1::ShowDiagnosticsRequest) -> Option<DiagnosticRun> {
     let mut paths = Vec::with_capacity(run.paths.len());
     for path in run.paths {
         let is_chosen = [0, path.from_node].contains(&request.passed_only_from);

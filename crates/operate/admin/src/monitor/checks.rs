@@ -1,10 +1,9 @@
 //! Evaluates the readiness checks behind `/readyz`: whether engines (the programs that check out
 //! licenses) should use this node, and if not, why.
 //!
-//! The monitor calls [`Monitor::update_readiness`] on each tick. Its inputs are the ledger (the
-//! replicated state) and the status of the grantor (the actor that grants license units on this
-//! node). [`follow_readiness`] mirrors the checks into the gRPC health service, for load balancers,
-//! probes and engines.
+//! The monitor calls [`Monitor::update_readiness`] on each tick. Its inputs are the ledger and the
+//! status of the grantor (the actor that grants license units on this node). [`follow_readiness`]
+//! mirrors the checks into the gRPC health service, for load balancers, probes and engines.
 //!
 //! A node grants units only while it has a lease from the leader. The exception is an *isolated*
 //! node: it can't renew its lease, but may keep granting some of its own site's license sets: those

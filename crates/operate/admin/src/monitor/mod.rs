@@ -2,9 +2,8 @@
 //! Prometheus metrics and log lines, once a second. It decides nothing, and is restarted if it
 //! fails.
 //!
-//! It reads Raft's status, the ledger (the replicated record of which node may grant how many
-//! license units), the status of the grantor (the actor that grants units on this node), and the
-//! reports that all nodes send to the leader.
+//! It reads Raft's status, the ledger, the status of the grantor (the actor that grants units on
+//! this node), and the reports that all nodes send to the leader.
 
 mod callers;
 mod checks;

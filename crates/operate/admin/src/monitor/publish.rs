@@ -2,8 +2,8 @@
 //!
 //! The monitor calls these functions once a second, with a fresh registry, so counters are set to
 //! absolute values. The inputs are Raft's status, the status of the grantor (the actor that grants
-//! license units on this node), the ledger (the replicated state), and the nodes' reports to the
-//! leader. A *pool* is one feature of one license set. The help texts are in `describe`.
+//! license units on this node), the ledger, and the nodes' reports to the leader. A *pool* is one
+//! feature of one license set. The help texts are in `describe`.
 
 use leasehold_analysis::{loss, served_elsewhere};
 use leasehold_consensus::ConsensusStatus;

@@ -14,8 +14,8 @@ use super::publish::{ms_to_seconds, to_gauge};
 use crate::service::warnings::EXPIRY_WARNING_DAYS;
 
 /// Memoizes the shortfalls. Computing them for many license sets is slow, and holds the lock of the
-/// ledger (the replicated state). So they are recomputed only if the date or the catalog version
-/// has changed. That version rises with every change of the license sets.
+/// ledger. So they are recomputed only if the date or the catalog version has changed. That version
+/// rises with every change of the license sets.
 #[derive(Default)]
 pub(super) struct ShortfallCache {
     /// The cache key: the catalog version and the date.

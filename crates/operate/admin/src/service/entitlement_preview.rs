@@ -1,10 +1,10 @@
 //! The dry run of an entitlement installation. An entitlement is the vendor's signed list of the
 //! cluster's license sets.
 //!
-//! The `PreviewEntitlement` handler installs it in a copy of the ledger (the replicated state).
-//! This module compares the two ledgers. It warns of lost license units, of unknown sites, of the
-//! day on which a cluster without contact with its vendor stops granting, and of *placements* that
-//! stop applying. A placement is the operators' setting for where a set is granted.
+//! The `PreviewEntitlement` handler installs it in a copy of the ledger. This module compares the
+//! two ledgers. It warns of lost license units, of unknown sites, of the day on which a cluster
+//! without contact with its vendor stops granting, and of *placements* that stop applying. A
+//! placement is the operators' setting for where a set is granted.
 
 use std::collections::BTreeSet;
 

@@ -7,8 +7,8 @@
 //! set may be granted.
 //!
 //! Each change is an *order*: a command together with the operator's name and reason. It is
-//! committed through Raft to the ledger, the replicated state. The handler then waits until this
-//! node has applied the order, so that the operator's next read shows it.
+//! committed through Raft to the ledger. The handler then waits until this node has applied the
+//! order, so that the operator's next read shows it.
 
 use std::time::Duration;
 

@@ -1,9 +1,8 @@
 //! Builds the response to `leasehold status`: the cluster's nodes, sites, pools and warnings.
 //!
-//! It joins two sources. The *ledger* (the replicated state) says how many units of each *pool*
-//! (one feature of one license set) are allocated to each node. The nodes' *reports* to the leader
-//! say how many of these are in use. Reports may be old or missing, so the response says whether
-//! they are complete.
+//! It joins two sources. The ledger says how many units of each *pool* (one feature of one license
+//! set) are allocated to each node. The nodes' *reports* to the leader say how many of these are in
+//! use. Reports may be old or missing, so the response says whether they are complete.
 //!
 //! A node may grant units while it has a lease, and each new lease has a higher *epoch*. When a
 //! lease ends, the node's units are *frozen* until no checkout can still use them. An *isolated*

@@ -1,5 +1,5 @@
-//! The `TenantUsage` gRPC service: each tenant's exact months from the ledger (the replicated state),
-//! and its sampled units in use from this node's history.
+//! The `TenantUsage` gRPC service: each tenant's exact months from the ledger, and its sampled
+//! units in use from this node's history.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,9 +1,9 @@
 //! Shows and validates the cluster's timings (lease duration, heartbeat interval, checkout TTL and
 //! so on), for the `ShowTimings` and `SetTimings` requests.
 //!
-//! The timings are stored in the ledger, the replicated state. A change is a compare-and-swap: the
-//! operator sends the number of the last change that they have seen, and the request fails if there
-//! was another one since.
+//! The timings are stored in the ledger. A change is a compare-and-swap: the operator sends the
+//! number of the last change that they have seen, and the request fails if there was another one
+//! since.
 
 use leasehold_ledger::Ledger;
 use leasehold_ledger::command::CommandRefusal;

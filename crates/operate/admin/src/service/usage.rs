@@ -1,9 +1,9 @@
 //! The `Usage` gRPC service: the cluster's metered usage, which the vendor bills.
 //!
 //! Each node records usage in a local *journal*, in numbered batches called *segments*. Each
-//! segment is aggregated exactly once into the totals in the ledger (the replicated state), and the
-//! totals are reported to the vendor. Aggregated usage is called `folded` in the API and `counted`
-//! in the ledger. The API calls the rest `waiting`.
+//! segment is aggregated exactly once into the totals in the ledger, and the totals are reported to
+//! the vendor. Aggregated usage is called `folded` in the API and `counted` in the ledger. The API
+//! calls the rest `waiting`.
 //!
 //! After a restore from a backup, the cluster starts new totals. A *series* identifies one such
 //! generation of totals.

@@ -1,9 +1,9 @@
 //! The warnings of `leasehold status`: conditions that an operator should fix before they do harm,
 //! such as expiring contracts and certificates, isolated nodes and forgotten overrides.
 //!
-//! Each function checks one condition, in the ledger (the replicated state) or in the nodes' last
-//! reports to the leader, and returns a [`Warning`] for each case. The entitlement preview and the
-//! event log reuse some of the texts.
+//! Each function checks one condition, in the ledger or in the nodes' last reports to the leader,
+//! and returns a [`Warning`] for each case. The entitlement preview and the event log reuse some of
+//! the texts.
 //!
 //! An *override* is an operator's manual change that stays in force, such as a drained site. An
 //! *engine* is a program that checks out license units. The *entitlement* is the vendor's signed

@@ -6,6 +6,9 @@ mod leaderless;
 mod site;
 mod vendor;
 
+use leasehold_display::FailoverEvent::{
+    self, NewLeader, NodeDown, NodeFenced, NodeIsolated, NodeReconnected, NodeStopped, NodeUp,
+};
 use leasehold_display::{format_list, format_rough_duration, format_timestamp};
 use leasehold_health::{ClusterOverview, Subject};
 use leasehold_pages::Tone;
@@ -65,26 +68,29 @@ pub(crate) fn timeline(
 fn first_failure_of(node: u64, newest_first: &[v1::Event]) -> Option<u64> {
     first_since(
         newest_first.iter().filter(|event| event.node_id == node),
-        &["lease.opened", "node.heard"],
-        &["lease.ended", "lease.closed", "node.alone", "node.fenced"],
+        &[NodeUp, NodeReconnected],
+        &[NodeDown, NodeStopped, NodeIsolated, NodeFenced],
     )
 }
 
 /// The number of the first event of a kind in `failures` after the last one in `recoveries`.
 fn first_since<'a>(
     newest_first: impl Iterator<Item = &'a v1::Event>,
-    recoveries: &[&str],
-    failures: &[&str],
+    recoveries: &[FailoverEvent],
+    failures: &[FailoverEvent],
 ) -> Option<u64> {
-    let since = newest_first.take_while(|event| !recoveries.contains(&event.kind.as_str()));
-    since.filter(|event| failures.contains(&event.kind.as_str())).map(|event| event.number).min()
+    let is_among = |kinds: &[FailoverEvent], event: &v1::Event| {
+        kinds.iter().any(|kind| kind.is_kind_of(event))
+    };
+    let since = newest_first.take_while(|event| !is_among(recoveries, event));
+    since.filter(|event| is_among(failures, event)).map(|event| event.number).min()
 }
 
 fn event_steps(overview: &ClusterOverview, oldest_first: &[NamedEvent<'_>]) -> Vec<Step> {
     let runs = oldest_first.chunk_by(|(left, _), (right, _)| {
         left.kind == right.kind
             && left.by == right.by
-            && left.kind != "node.leads"
+            && !NewLeader.is_kind_of(left)
             && left.unix_ms.abs_diff(right.unix_ms) <= SAME_STEP_MS
     });
     runs.filter_map(|run| event_step(overview, run)).collect()

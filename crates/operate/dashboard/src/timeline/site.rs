@@ -1,6 +1,7 @@
 //! The timeline of an incident at a site: its entries in the event log, in few words, followed by
 //! where the site's calls run now and what the cluster does next.
 
+use leasehold_display::FailoverEvent::{NewLeader, SiteDown, SiteDrained, SiteRecovered};
 use leasehold_display::{format_count, format_list};
 use leasehold_health::{CheckoutFlows, ClusterOverview, covers_site};
 use leasehold_pages::Tone;
@@ -21,7 +22,8 @@ pub(super) fn steps(overview: &ClusterOverview, site: &str, events: &[v1::Event]
     // An election precedes the first event about the node that has failed.
     let is_recent = |event: &&v1::Event| {
         first_number.is_some_and(|first| event.number >= first)
-            || (event.kind == "node.leads" && silent_since_ms.is_some_and(|ms| event.unix_ms >= ms))
+            || (NewLeader.is_kind_of(event)
+                && silent_since_ms.is_some_and(|ms| event.unix_ms >= ms))
     };
     let recent = events.iter().rev().filter(is_recent);
     let named: Vec<_> =
@@ -56,13 +58,13 @@ fn first_event_number(
     let has_outage =
         overview.failover.sites.iter().any(|record| record.name == site && record.outage.is_some());
     let own = events.iter().filter(|event| has_outage && event.site == site);
-    of_nodes.chain(first_since(own, &["site.well"], &["site.down", "site.drained"])).min()
+    of_nodes.chain(first_since(own, &[SiteRecovered], &[SiteDown, SiteDrained])).min()
 }
 
 /// The node, site or backup set of an event. `None`: the event has no bearing on the site.
 fn name_in<'a>(overview: &'a ClusterOverview, site: &str, event: &'a v1::Event) -> Option<&'a str> {
     if let Some(node) = overview.node(event.node_id) {
-        return (node.site == site || event.kind == "node.leads").then_some(node.name.as_str());
+        return (node.site == site || NewLeader.is_kind_of(event)).then_some(node.name.as_str());
     }
     if event.site == site {
         return Some(&event.site);

@@ -5,15 +5,13 @@
 //! text into a [`TimeArgument`]. The command then resolves it with the time zone and the clock of
 //! the node ([`fetch_node_time`]), so all operators get the same answer wherever they are.
 
-use std::str::FromStr;
-use std::time::Duration;
-
 use jiff::civil::{Date, Time};
 use jiff::fmt::temporal::Pieces;
 use jiff::tz::TimeZone;
 use jiff::{Span, Timestamp, ZonedDateTime};
 use leasehold_display::{configured_time_zone, parse_duration_ms};
 use leasehold_wire::v1;
+use std::str::FromStr;
 
 use super::{AdminTarget, Failure};
 
@@ -31,17 +29,14 @@ fn invalid_duration_text() -> String {
     "expected a time such as 30s, 15m or 2h 30m".to_owned()
 }
 
-/// How long to wait for the node's clock. The node answers at once, unless it waits for a leader
-/// that is down.
-const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The present by the cluster's clock, in the time zone of the node's configuration. If the node
-/// can't report the time, this machine's clock is used, because `events` must work in an outage.
+/// The present by the cluster's clock, in the time zone of the node's configuration. With a node
+/// older than 0.5.0, this machine's clock is used.
 pub(super) async fn fetch_node_time(target: &AdminTarget) -> Result<ZonedDateTime, Failure> {
     let mut dashboard = target.dashboard();
     // A node of release 0.1.0 lacks this method, and has no time zone but UTC.
     let response = target.call_if_supported(dashboard.show_settings(v1::ShowSettingsRequest {}));
-    let settings = response.await?.unwrap_or_default().settings;
+    let v1::ShowSettingsResponse { settings, cluster_unix_ms, .. } =
+        response.await?.unwrap_or_default();
     let name = configured_time_zone(&settings);
     let zone = TimeZone::get(name).map_err(|_| {
         Failure::failed(format!(
@@ -49,13 +44,8 @@ pub(super) async fn fetch_node_time(target: &AdminTarget) -> Result<ZonedDateTim
              `leasehold`"
         ))
     })?;
-    // Any name in `more_features` gets a row, and that row ends after the present second.
-    let more_features = vec!["clock".to_owned()];
-    let request = v1::ShowHistoryRequest { more_features, last_s: 1, ..Default::default() };
-    let history =
-        target.call_with_timeout(CLOCK_TIMEOUT, target.history().show_history(request)).await;
-    let last_row = history.ok().and_then(|mut history| history.rows.pop());
-    let now = last_row.and_then(|row| Timestamp::from_second(row.until_unix_s - 1).ok());
+    let now =
+        cluster_unix_ms.and_then(|ms| Timestamp::from_second((ms / 1_000).cast_signed()).ok());
     Ok(now.unwrap_or_else(Timestamp::now).to_zoned_datetime(zone))
 }
 

@@ -222,6 +222,7 @@ impl Listeners {
             shared_sessions,
             settings: self.settings.clone(),
             certificates: self.certificates.clone(),
+            context: member.context.clone(),
         }
     }
 }

@@ -5,10 +5,9 @@
 //! wait for.
 //!
 //! The engine presents a *receipt*, its proof of the checkout. The receipt has one *line* for each
-//! block of units that the checkout uses. There are three ways to get these units. The ledger (the
-//! replicated state machine) lets this node *reclaim* them if the source node's lease has ended. A
-//! live source node can *hand over* the checkout. Otherwise free units of this node are used as a
-//! *substitute*.
+//! block of units that the checkout uses. There are three ways to get these units. The ledger lets
+//! this node *reclaim* them if the source node's lease has ended. A live source node can *hand
+//! over* the checkout. Otherwise free units of this node are used as a *substitute*.
 //!
 //! The table also has a circuit breaker for each source node that does not respond.
 

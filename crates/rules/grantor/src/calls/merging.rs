@@ -1,8 +1,7 @@
 //! Compaction after a failover. A checkout that moved here from another node has its own rows
-//! (*bound allocations*) in the ledger, the Raft-replicated record of which node holds which
-//! license units. If the checkout stays, this node asks the ledger to *merge* these units into the
-//! node's own allocation of the same pool (one feature of one license set). So only recently moved
-//! checkouts need extra rows.
+//! (*bound allocations*) in the ledger. If the checkout stays, this node asks the ledger to *merge*
+//! these units into the node's own allocation of the same pool (one feature of one license set). So
+//! only recently moved checkouts need extra rows.
 //!
 //! An engine proves its checkout with a *receipt*, which has one *line* for each allocation that
 //! the checkout uses. A merge must wait until all receipts from the checkout's earlier nodes have

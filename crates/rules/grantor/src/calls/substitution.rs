@@ -3,8 +3,8 @@
 //! The checkout then gets free units of this node as a *substitute*.
 //!
 //! `incoming_moves.rs` tracks such a checkout as a *move*, and calls this file when neither the
-//! ledger (the replicated record of which node holds which units) nor the old node can transfer the
-//! units. The move then waits in the wait queue, ahead of requests for new checkouts.
+//! ledger nor the old node can transfer the units. The move then waits in the wait queue, ahead of
+//! requests for new checkouts.
 //!
 //! Until the checkout has expired at its old node, that node holds its old units back. That takes
 //! more units, but no unit is granted twice. At a busy node, new callers would lack those units.

@@ -30,8 +30,8 @@ pub(crate) enum GrantingRight {
 
 impl Grantor {
     /// Whether the grantor would grant units at this moment if it had any: its lease is valid, its
-    /// clocks show no pause, and its replica of the ledger (the replicated state machine) matches
-    /// the majority's. This check changes nothing.
+    /// clocks show no pause, and its replica of the ledger matches the majority's. This check
+    /// changes nothing.
     #[must_use]
     pub fn would_grant(&self, now: Now) -> bool {
         let lease = &self.lease;

@@ -6,8 +6,8 @@
 //! that it replaces, like a compare-and-swap, so a late or duplicate request ends nothing.
 //!
 //! The leader's responses carry a *view*: the lease and the units of this node according to the
-//! *ledger*, the Raft-replicated state machine. [`Grantor::on_view`] applies it. The timings, such
-//! as the lease duration, come from the *catalog*, the ledger's cluster-wide configuration.
+//! ledger. [`Grantor::on_view`] applies it. The timings, such as the lease duration, come from the
+//! *catalog*, the ledger's cluster-wide configuration.
 
 use leasehold_ledger::Level;
 use leasehold_ledger::command::Command;

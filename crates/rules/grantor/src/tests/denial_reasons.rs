@@ -1,7 +1,7 @@
 //! A differential property test of denials. It generates random license sets, dates and site
 //! states, and requests a checkout from a grantor (the part of a node that grants license units to
 //! clients). The response must agree with `analysis::explain`, which derives the reason for a
-//! denial from the ledger (the replicated state) only.
+//! denial from the ledger only.
 //!
 //! The grantor runs in the site east. A set may have a *home* site, with a policy for its use
 //! *away* from there, or be a *backup* set for outages of the site west.

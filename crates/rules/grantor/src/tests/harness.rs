@@ -1,9 +1,9 @@
 //! The fixture for tests of the grantor (the part of a node that grants license units to clients).
 //!
-//! [`GrantorFixture`] connects one grantor to a real ledger (the replicated state machine) and a
-//! real allocator (the leader's lease manager), with a manual clock. While it is connected, the
-//! allocator commits and responds at once. Setting `is_connected` to false simulates a partition:
-//! the grantor's requests then collect in `unanswered`, and a test can deliver them late.
+//! [`GrantorFixture`] connects one grantor to a real ledger and a real allocator (the leader's
+//! lease manager), with a manual clock. While it is connected, the allocator commits and responds
+//! at once. Setting `is_connected` to false simulates a partition: the grantor's requests then
+//! collect in `unanswered`, and a test can deliver them late.
 //!
 //! Each client request returns a *ticket*, by which the test looks up the response. A granted
 //! checkout comes with a *receipt*, which the client (an *engine*) presents to renew or check in.

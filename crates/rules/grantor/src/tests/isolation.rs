@@ -100,7 +100,7 @@ fn the_start_check_of_an_isolated_grantor_lists_only_features_with_an_autonomy()
 /// Engines with vendor keys cut every lifetime to 24 hours.
 #[test]
 fn no_lifetime_exceeds_24_hours_even_with_an_autonomy() {
-    const DAY_MS: u64 = 86_400_000;
+    use leasehold_ledger::cloud::DAY_MS;
     let mut fixture = home_fixture();
     let receipt = fixture.expect_granted(1, &[("cpa", 1)]);
     fixture.is_connected = false;

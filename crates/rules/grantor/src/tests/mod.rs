@@ -1,8 +1,8 @@
 //! Tests of the grantor (the part of a node that grants license units to clients).
 //!
-//! They run one grantor against a real ledger (the replicated state machine) and a real allocator
-//! (the leader's lease manager), with a manual clock and without Raft or a network. `harness` has
-//! the fixture that all of them use.
+//! They run one grantor against a real ledger and a real allocator (the leader's lease manager),
+//! with a manual clock and without Raft or a network. `harness` has the fixture that all of them
+//! use.
 
 mod allocation_requests;
 mod burst;

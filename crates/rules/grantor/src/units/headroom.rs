@@ -83,7 +83,7 @@ pub(crate) struct HeadroomState {
     remote_waiters: BTreeMap<PoolId, RemoteWaiters>,
     /// Pools with more units allocated than entitled, because the entitlement was reduced.
     overdrawn: BTreeSet<PoolId>,
-    /// The version of the ledger (the replicated state machine) that `overdrawn` comes from.
+    /// The version of the ledger that `overdrawn` comes from.
     overdrawn_version: u64,
     /// Whether idle units go back with the next operation.
     is_return_due: bool,

@@ -3,11 +3,10 @@
 //! `operations.rs` builds the requests. This file numbers them, and keeps the retry timers and the
 //! latest results.
 //!
-//! An *operation* is a batch of changes to this node's units in the *ledger*, the replicated state
-//! machine. At most one is in flight. Its content never changes, and its number is one higher than
-//! that of the previous operation. So retries are idempotent. The leader's responses also name the
-//! last operation that the ledger has applied, so the grantor can tell whether they include the one
-//! in flight.
+//! An *operation* is a batch of changes to this node's units in the ledger. At most one is in
+//! flight. Its content never changes, and its number is one higher than that of the previous
+//! operation. So retries are idempotent. The leader's responses also name the last operation that
+//! the ledger has applied, so the grantor can tell whether they include the one in flight.
 //!
 //! An *inquiry* is the read-only variant, which needs no commit. The grantor polls with inquiries
 //! while the units that it needs are scarce.

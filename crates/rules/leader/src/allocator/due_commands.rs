@@ -211,8 +211,8 @@ impl Allocator {
     }
 }
 
-/// Updates the date in the ledger (the replicated state machine) if `wall_ms` is on another day.
-/// That date decides when contracts start and end.
+/// Updates the date in the ledger if `wall_ms` is on another day. That date decides when contracts
+/// start and end.
 pub(super) fn change_day_if_due(wall_ms: i64, replica: &Replica) -> Option<Command> {
     // Propose nothing before the cluster is bootstrapped.
     replica.ledger.bootstrap_config()?;

@@ -1,6 +1,6 @@
 //! The allocator: the lease manager at the Raft leader. It opens, renews and expires the leases of
 //! nodes, and allocates license units to them. Each node's *grantor* then grants these units to
-//! clients. The *ledger*, the replicated state machine, records which node holds which units.
+//! clients. The ledger records which node holds which units.
 //!
 //! This is a state machine without I/O. Its caller passes in requests, ticks and the outcomes of
 //! proposals, and performs the [`AllocatorEffect`]s. An allocator exists only at a leader that has

@@ -1,10 +1,10 @@
 //! Tests of the allocator, the lease manager at the Raft leader: when it ends node leases, what it
 //! commits, and how it answers nodes that need license units.
 //!
-//! [`AllocatorFixture`], at the end of the file, runs an allocator with a real ledger (the
-//! replicated state machine) and a manual clock, but without Raft. It collects proposals until the
-//! test commits them. In calls such as `heartbeat(1, 2, 1)`, the arguments are the node, the
-//! heartbeat's number, and the newest heartbeat for which the node has received a response.
+//! [`AllocatorFixture`], at the end of the file, runs an allocator with a real ledger and a manual
+//! clock, but without Raft. It collects proposals until the test commits them. In calls such as
+//! `heartbeat(1, 2, 1)`, the arguments are the node, the heartbeat's number, and the newest
+//! heartbeat for which the node has received a response.
 //!
 //! When a lease ends, its units are *frozen* until every checkout must have expired. Unallocated
 //! units are a pool's *reserve*, and a *recall* asks a node to return idle units to it. T is the

@@ -1,5 +1,5 @@
-//! The two clocks of the ledger, the replicated state machine. The ledger can't read a clock
-//! itself, so the leader puts the time into the log, with each batch of heartbeats.
+//! The two clocks of the ledger. The ledger can't read a clock itself, so the leader puts the time
+//! into the log, with each batch of heartbeats.
 //!
 //! * [`ClusterWallClock`] gives the time of day: the median of the wall clocks that nodes report.
 //!   Events are dated by it, and contracts start and end by it. One wrong clock changes nothing,

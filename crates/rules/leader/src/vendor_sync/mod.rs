@@ -1,7 +1,7 @@
 //! The vendor sync: a daily call-home client with failover and exponential backoff. It runs at the
 //! Raft leader, sends usage reports to the vendor's servers (*License Nodes*), and commits their
-//! signed replies to the *ledger*, the replicated state machine. It does no I/O itself: its caller
-//! performs the [`VendorSyncEffect`]s.
+//! signed replies to the ledger. It does no I/O itself: its caller performs the
+//! [`VendorSyncEffect`]s.
 //!
 //! ```text
 //!       due, or requested             committed              signed reply

@@ -1,9 +1,9 @@
 //! Tests of the vendor sync, the state machine at the Raft leader that sends a daily usage report
 //! to the vendor's servers (*License Nodes*): scheduling, failover, backoff and key rotation.
 //!
-//! [`VendorSyncFixture`] runs it with a real ledger (the replicated state machine) and a manual
-//! clock, and applies its proposals at once. A test calls `next_request` to run until a request is
-//! sent, and then decides how the License Node responds.
+//! [`VendorSyncFixture`] runs it with a real ledger and a manual clock, and applies its proposals
+//! at once. A test calls `next_request` to run until a request is sent, and then decides how the
+//! License Node responds.
 
 use leasehold_ledger::cloud::ExchangeOutcome;
 use leasehold_ledger::testing::fixture::{admit, apply_ok, bootstrapped_ledger, production_set};

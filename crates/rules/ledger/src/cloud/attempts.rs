@@ -1,7 +1,7 @@
 //! Per-node exponential backoff for usage reports to the vendor. Only the Raft leader sends
 //! reports, so a leader that can't reach the vendor transfers leadership to a node that may have a
-//! route. The ledger (the Raft state machine) records the failures, and the leader asks the
-//! functions here whether to step down, and which nodes may try next.
+//! route. The ledger records the failures, and the leader asks the functions here whether to step
+//! down, and which nodes may try next.
 //!
 //! A node that has failed waits for as long as the failures had lasted by then, and at least a day.
 //! If they began on day 0, it may retry on days 1, 2, 4, 8 and so on. So the cluster finds a route

@@ -1,8 +1,8 @@
-//! A grace period for contact with the software vendor: the ledger (the Raft state machine) counts
-//! the days since the vendor's last reply to a usage report, warns operators, and finally stops new
-//! grants. The limit is in the *entitlement*, the vendor's signed list of licenses. Days pass on
-//! the ledger's clock, which advances only while the cluster has a leader that could contact the
-//! vendor. Nodes with an unlimited autonomy add the time in which they ran without one.
+//! A grace period for contact with the software vendor: the ledger counts the days since the
+//! vendor's last reply to a usage report, warns operators, and finally stops new grants. The limit
+//! is in the *entitlement*, the vendor's signed list of licenses. Days pass on the ledger's clock,
+//! which advances only while the cluster has a leader that could contact the vendor. Nodes with an
+//! unlimited autonomy add the time in which they ran without one.
 //!
 //! ```text
 //!           7 days            the limit, 60 days or more
@@ -14,6 +14,7 @@
 //! When the contact lapses, running checkouts continue, and nodes keep the license units that they
 //! hold. So as soon as a reply arrives, all nodes grant licenses as before.
 
+use leasehold_types::date::DAY_MS;
 use leasehold_types::limits::CONTACT_DAYS_MIN;
 use serde::{Deserialize, Serialize};
 
@@ -205,6 +206,3 @@ impl Ledger {
         self.record_event(EventKind::Cloud(kind));
     }
 }
-
-/// What [`Ledger::day_ms`] returns, except in test clusters: a real day.
-pub const DAY_MS: u64 = 86_400_000;

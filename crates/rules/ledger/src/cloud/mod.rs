@@ -1,6 +1,6 @@
-//! The cluster's connection to the software vendor, as state in the ledger (the Raft state
-//! machine): URLs, the vendor's keys, the cluster's signing key, and usage reports with their
-//! replies. The vendor's server is called a *License Node*.
+//! The cluster's connection to the software vendor, as state in the ledger: URLs, the vendor's
+//! keys, the cluster's signing key, and usage reports with their replies. The vendor's server is
+//! called a *License Node*.
 //!
 //! Reporting follows the outbox pattern. A report is committed before the leader sends it, so every
 //! retry has the same content, even under another leader. Nothing here does I/O: `vendor_sync`
@@ -54,7 +54,8 @@ use crate::event::EventKind;
 use crate::id::{Secret, ShortText, Url};
 use crate::record::level::is_default;
 pub use certificate::CERTIFICATE_LEVEL;
-pub use contact::{ContactAge, ContactCount, ContactState, DAY_MS};
+pub use contact::{ContactAge, ContactCount, ContactState};
+pub use leasehold_types::date::DAY_MS;
 pub use reports::{ExchangeOutcome, ExchangeRecord, PendingReport, ReportSeed, SealedReport};
 
 /// The ledger's state of the connection to the vendor.

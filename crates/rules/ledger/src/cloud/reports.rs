@@ -1,5 +1,5 @@
-//! Usage reports to the software vendor, and the vendor's replies, in the ledger (the Raft state
-//! machine). At most one report is pending at a time, and goes through these steps:
+//! Usage reports to the software vendor, and the vendor's replies, in the ledger. At most one
+//! report is pending at a time, and goes through these steps:
 //!
 //! 1. [`Ledger::next_report_command`] builds it, and `prepare_report` applies that command.
 //! 2. [`Ledger::sealed_report`] signs and encrypts it, to be sent over the network or as a file.

@@ -1,6 +1,6 @@
-//! Node leases in the ledger (the Raft state machine): opening, renewing, ending and fencing. A
-//! node may grant license units only while it has a lease. Each opening gets a higher *epoch*,
-//! which works as a fencing token: commands that name an older epoch are refused.
+//! Node leases in the ledger: opening, renewing, ending and fencing. A node may grant license units
+//! only while it has a lease. Each opening gets a higher *epoch*, which works as a fencing token:
+//! commands that name an older epoch are refused.
 //!
 //! When a lease ends, the node's *allocations* (the units that it holds) *freeze*: no node may
 //! grant them, because engines (the client programs) may still be using them. Later they return to

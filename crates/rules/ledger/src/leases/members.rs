@@ -1,6 +1,6 @@
-//! Cluster membership as the ledger (the Raft state machine) records it: admitting and removing
-//! nodes, and the announcement that each node makes at its start. Only members can open a lease,
-//! and so grant licenses. Raft's own set of voters is managed elsewhere.
+//! Cluster membership as the ledger records it: admitting and removing nodes, and the announcement
+//! that each node makes at its start. Only members can open a lease, and so grant licenses. Raft's
+//! own set of voters is managed elsewhere.
 
 use crate::command::{Announcement, CommandRefusal, MemberChange, MemberConfiguration, Provenance};
 use crate::event::EventKind;

@@ -1,6 +1,6 @@
 //! Key rotation for receipts. A *receipt* is the token by which a client program proves that it has
-//! checked out a license. Any node can verify it, because the keys are in the ledger (the Raft
-//! state machine). Nodes cache the keys, and reload them when `catalog_version` rises.
+//! checked out a license. Any node can verify it, because the keys are in the ledger. Nodes cache
+//! the keys, and reload them when `catalog_version` rises.
 //!
 //! The first key comes with the bootstrap of the cluster. After a node is removed, the leader adds
 //! a new key, because the removed node knows the earlier ones. It retires the old keys once the

@@ -1,5 +1,5 @@
-//! Disaster recovery in the ledger (the Raft state machine): the edit with which the survivors of a
-//! lost quorum, or a restored backup, continue without the other nodes.
+//! Disaster recovery in the ledger: the edit with which the survivors of a lost quorum, or a
+//! restored backup, continue without the other nodes.
 //!
 //! [`Ledger::recover`] is no log command, because nothing can be committed without a quorum. One
 //! node calls it, and the others get the result as a snapshot. `leasehold_leader::recovery` chooses that node.

@@ -1,6 +1,5 @@
-//! A hash chain over all commands that the ledger (the Raft state machine) has applied, and their
-//! outcomes. Nodes compare these digests to detect a replica that has diverged: see
-//! `divergence.rs`.
+//! A hash chain over all commands that the ledger has applied, and their outcomes. Nodes compare
+//! these digests to detect a replica that has diverged: see `divergence.rs`.
 //!
 //! Each digest is the first 16 bytes of a SHA-256 over the previous digest, the version, and the
 //! command with its outcome as JSON. Fields are in the order of their declaration and there are no

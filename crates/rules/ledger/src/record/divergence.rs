@@ -1,6 +1,6 @@
-//! Detects replicas of the ledger (the Raft state machine) that have diverged, like etcd's
-//! corruption check. Each heartbeat carries its sender's version and digest, a hash chain over the
-//! commands applied. This process compares that with its own digest at the same version.
+//! Detects replicas of the ledger that have diverged, like etcd's corruption check. Each heartbeat
+//! carries its sender's version and digest, a hash chain over the commands applied. This process
+//! compares that with its own digest at the same version.
 //!
 //! Replicas that apply the same commands are equal. One replica may differ, because of a disk that
 //! corrupts data, a bug, or an entry in its log that the other replicas don't have. Its digest then

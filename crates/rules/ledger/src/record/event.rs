@@ -1,6 +1,6 @@
 //! The cluster's audit log: a bounded list of events, such as an ended lease or an operator's
-//! order, which operators read with `leasehold events`. It is part of the ledger (the Raft state
-//! machine), so every node has the same events in the same order.
+//! order, which operators read with `leasehold events`. It is part of the ledger, so every node has
+//! the same events in the same order.
 //!
 //! A flapping node causes an event every few seconds, and so does its site. These must not push out
 //! all other events. So events are grouped by their source, and a full log evicts the oldest event

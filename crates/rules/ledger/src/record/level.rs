@@ -2,10 +2,10 @@
 //! The level says which commands and stored data all members understand, even if they run
 //! different versions of the software.
 //!
-//! The ledger (the Raft state machine) has one level. It starts at the highest level of the node
-//! that bootstraps the cluster. [`Command::RaiseLevel`] raises it once all members have supported a
-//! higher level for a day, or earlier by an operator's order. The level never goes back. Until it
-//! rises, every node can be rolled back to its former version.
+//! The ledger has one level. It starts at the highest level of the node that bootstraps the
+//! cluster. [`Command::RaiseLevel`] raises it once all members have supported a higher level for a
+//! day, or earlier by an operator's order. The level never goes back. Until it rises, every node
+//! can be rolled back to its former version.
 //!
 //! A new build may add commands or stored data, or decide differently in `apply`. It does so only
 //! in ledgers of a new level, which earlier builds can't apply. So nodes of different versions get

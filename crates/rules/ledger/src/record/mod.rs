@@ -1,6 +1,6 @@
-//! What the ledger (the Raft state machine) records beside licenses: the event log, outages, usage
-//! totals, the dashboard's sessions, revoked certificates, the digests by which replicas are compared,
-//! and the format level that all nodes can apply.
+//! What the ledger records beside licenses: the event log, outages, usage totals, the dashboard's
+//! sessions, revoked certificates, the digests by which replicas are compared, and the format level
+//! that all nodes can apply.
 
 pub(super) mod by_set;
 pub(super) mod days;

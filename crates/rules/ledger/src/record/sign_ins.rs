@@ -1,5 +1,5 @@
-//! The dashboard's links and sessions. They are in the ledger (the Raft state machine) so that they
-//! work at every node. No license depends on them.
+//! The dashboard's links and sessions. They are in the ledger so that they work at every node. No
+//! license depends on them.
 //!
 //! A [`SignIn`] begins as a link, and becomes a session when a browser uses the link. It keeps its
 //! number, so revoking a link also ends its session. There are two kinds, with separate limits:

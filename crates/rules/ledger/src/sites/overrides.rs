@@ -6,6 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::cloud::DAY_MS;
 use crate::event::{EventKind, OperatorOverride};
 use crate::id::{NodeId, SetName, SiteName};
 use crate::{FailoverMode, Ledger, Level, Placement, SetState};
@@ -31,8 +32,6 @@ pub enum OverrideTarget {
     /// of the ledger's format).
     Placed(SetName),
 }
-
-const DAY_MS: i64 = 86_400_000;
 
 impl Ledger {
     /// All overrides in force.
@@ -96,7 +95,7 @@ impl Ledger {
                 continue;
             }
             let age_ms = now_ms.saturating_sub(operator_override.wall_ms);
-            let days = u64::try_from(age_ms / DAY_MS).unwrap_or(0);
+            let days = u64::try_from(age_ms).unwrap_or(0) / DAY_MS;
             if days > 0 {
                 let operator_override = operator_override.clone();
                 reminders.push(EventKind::StillOverridden { target, operator_override, days });
@@ -161,7 +160,7 @@ mod tests {
     fn heartbeat_on_day(ledger: &mut Ledger, day: i64) {
         ledger.apply(&Command::Heartbeat {
             heartbeats: Vec::new(),
-            wall_ms: day * DAY_MS,
+            wall_ms: day * DAY_MS.cast_signed(),
             elapsed_ms: 0,
         });
     }

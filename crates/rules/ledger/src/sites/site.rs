@@ -1,7 +1,6 @@
 //! Health tracking with flap damping for sites (data centers), and *drains*: operators' orders that
-//! a site grants no new licenses. The ledger (the Raft state machine) derives a site's health from
-//! the leases of its nodes. `failover.rs` activates backup license sets for the outages that are
-//! recorded here.
+//! a site grants no new licenses. The ledger derives a site's health from the leases of its nodes.
+//! `failover.rs` activates backup license sets for the outages that are recorded here.
 //!
 //! Every command that changes leases or the ledger's clock also updates the sites. So there is no
 //! timer, and the leader does not have to decide that a site is down.

@@ -1,5 +1,5 @@
-//! Tenants in the ledger (the Raft state machine): the policy in force, and the operators' orders
-//! to evict calls. [`crate::policy`] explains the terms.
+//! Tenants in the ledger: the policy in force, and the operators' orders to evict calls.
+//! [`crate::policy`] explains the terms.
 //!
 //! `permits` accounts for caps, `reservations` divides license pools, and `rollout` knows which
 //! nodes follow a new policy. Permits and reserved units are ordinary allocations, so they freeze

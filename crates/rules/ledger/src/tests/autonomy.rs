@@ -1,5 +1,5 @@
-//! Tests of *autonomy* in the ledger (the Raft state machine): a license set may allow the nodes of
-//! its home site to keep granting its units during a partition, for longer than a lease lasts.
+//! Tests of *autonomy* in the ledger: a license set may allow the nodes of its home site to keep
+//! granting its units during a partition, for longer than a lease lasts.
 //!
 //! A node that has been silent for a whole lease is *isolated*. Its ordinary units are frozen, so
 //! that its checkouts can move to other nodes. Units with an autonomy stay live until that has run

@@ -1,5 +1,5 @@
-//! Tests of the event log, the bounded audit log inside the ledger (the Raft state machine): which
-//! events commands cause, which time and operator they carry, and which events a full log evicts.
+//! Tests of the event log, the bounded audit log inside the ledger: which events commands cause,
+//! which time and operator they carry, and which events a full log evicts.
 //!
 //! Each test applies commands to a small ledger from `fixture`, and inspects `Ledger::events`.
 //! `as_order` wraps a command as an operator's order, with a name and a reason.

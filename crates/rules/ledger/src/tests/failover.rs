@@ -1,5 +1,5 @@
-//! Tests of site failover in the ledger (the Raft state machine): outages, the backup sets that
-//! become active for them, and operators' overrides of both.
+//! Tests of site failover in the ledger: outages, the backup sets that become active for them, and
+//! operators' overrides of both.
 //!
 //! A *backup set* holds standby licenses. It goes from `Standby` to `Active` when a site that it
 //! covers is down, and through `Draining` back to `Standby` afterwards. A production set may have a
@@ -10,6 +10,7 @@
 
 use leasehold_types::entitlement::SetKind;
 
+use crate::cloud::DAY_MS;
 use crate::command::{Command, CommandOutcome, CommandRefusal};
 use crate::event::EventKind;
 use crate::id::{NodeId, PoolId, SetName, SiteName};
@@ -305,7 +306,6 @@ fn a_drained_site_grants_nothing_new_and_its_backup_set_is_active_at_once() {
 
 #[test]
 fn the_event_log_reports_an_override_each_day_while_it_is_in_force() {
-    const DAY_MS: i64 = 24 * 3_600 * 1_000;
     let mut ledger = two_sites();
     // Begins a calendar day. Returns the ages in days that all reminders so far have named.
     let begin_day = |ledger: &mut Ledger, wall_ms: i64, day: &str| {
@@ -317,10 +317,10 @@ fn the_event_log_reports_an_override_each_day_while_it_is_in_force() {
         });
         ages.collect::<Vec<_>>()
     };
-    assert!(begin_day(&mut ledger, 5 * DAY_MS, "2026-12-01").is_empty());
+    assert!(begin_day(&mut ledger, 5 * DAY_MS.cast_signed(), "2026-12-01").is_empty());
     apply_ok(&mut ledger, &as_order(Command::DrainSite { site: site("east"), for_ms: None }));
-    assert_eq!(begin_day(&mut ledger, 6 * DAY_MS, "2026-12-02"), [1]);
-    assert_eq!(begin_day(&mut ledger, 8 * DAY_MS, "2026-12-04"), [1, 3]);
+    assert_eq!(begin_day(&mut ledger, 6 * DAY_MS.cast_signed(), "2026-12-02"), [1]);
+    assert_eq!(begin_day(&mut ledger, 8 * DAY_MS.cast_signed(), "2026-12-04"), [1, 3]);
     assert_eq!(begin_day(&mut ledger, i64::MIN, "2026-12-05"), [1, 3], "the clock is wrong");
 }
 

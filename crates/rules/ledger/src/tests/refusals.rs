@@ -1,4 +1,4 @@
-//! Table-driven tests of each reason for which the ledger (the Raft state machine) refuses input.
+//! Table-driven tests of each reason for which the ledger refuses input.
 //!
 //! * [`command_rows`] pairs commands with the exact refusal that they get from
 //!   [`ledger_for_commands`].

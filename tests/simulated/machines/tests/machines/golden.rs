@@ -1,7 +1,7 @@
-//! Golden tests for the stored formats: the commands of the Raft log, the ledger (the replicated
-//! state), and the views of it that nodes get. Nodes of two versions read each other's data, and a
-//! node reads what it wrote before an upgrade. So within one *format level* (the version of these
-//! formats), the bytes never change, and each release computes the same ledger from the same log.
+//! Golden tests for the stored formats: the commands of the Raft log, the ledger, and the views of
+//! it that nodes get. Nodes of two versions read each other's data, and a node reads what it wrote
+//! before an upgrade. So within one *format level* (the version of these formats), the bytes never
+//! change, and each release computes the same ledger from the same log.
 //!
 //! `golden/level-N.txt` has a row for each command of one history, in order, and rows for the
 //! resulting ledger. Each format level has a file and a history of its own, with the commands that

@@ -4,7 +4,7 @@
 //! Requests come from the grantors (the actors that grant units to engines): from the local one
 //! through `NodeContext`, and from those of other nodes through `PeerService`. A grantor opens its
 //! node's lease, renews it by heartbeats, and sends *operations*: requests to take, return or move
-//! units in the ledger (the Raft state machine).
+//! units in the ledger.
 
 use std::time::Duration;
 

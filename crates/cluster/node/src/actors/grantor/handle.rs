@@ -320,7 +320,7 @@ impl GrantorHandle {
     }
 
     /// Makes the grantor stop granting and renewing. Returns the command that ends the node's lease
-    /// in the ledger (the Raft state machine). `None`: there is no lease to end.
+    /// in the ledger. `None`: there is no lease to end.
     ///
     /// # Errors
     /// Overloaded, stopped, or no answer in time.

@@ -1,10 +1,10 @@
 //! The grantor actor: drives the node's [`Grantor`] state machine and performs its effects.
 //!
-//! The grantor grants license units to engines (the clients), out of the units that the ledger (the
-//! Raft state machine) has allocated to this node. It may do so only while the node has a lease,
-//! which it renews by heartbeats to the leader. A grant is called a *checkout*, and the engine gets
-//! a *receipt* as its proof. If an engine presents a receipt from another node, the grantor sends
-//! the receipt to that node, to take over the checkout or to end it.
+//! The grantor grants license units to engines (the clients), out of the units that the ledger has
+//! allocated to this node. It may do so only while the node has a lease, which it renews by
+//! heartbeats to the leader. A grant is called a *checkout*, and the engine gets a *receipt* as its
+//! proof. If an engine presents a receipt from another node, the grantor sends the receipt to that
+//! node, to take over the checkout or to end it.
 //!
 //! ```text
 //!  engine's thread ── mailbox ──▶ GrantorState ◀── actor's thread: timers, ledger, heartbeats

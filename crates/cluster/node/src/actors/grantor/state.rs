@@ -3,8 +3,7 @@
 //!
 //! One thread at a time holds the lock and processes a batch of items (checkouts, renewals,
 //! check-ins). Usually that is the thread that received an engine's request. It leaves timers,
-//! changes of the ledger (the Raft state machine) and requests to other nodes to the actor's own
-//! thread.
+//! changes of the ledger and requests to other nodes to the actor's own thread.
 //!
 //! A *receipt* is an engine's proof of a checkout. For the scheduler, a checkout belongs to a *new
 //! call*, and renewals and check-ins belong to *running calls*. These are the phone calls that

@@ -397,7 +397,7 @@ fn cluster_now(context: &NodeContext) -> Now {
     Now { steady, wall_ms: cluster_ms.unwrap_or_else(|| context.clock.wall_ms()) }
 }
 
-pub(crate) fn cluster_time_ms(context: &NodeContext) -> u64 {
+pub fn cluster_time_ms(context: &NodeContext) -> u64 {
     cluster_now(context).wall_ms.max(0).cast_unsigned()
 }
 

@@ -56,7 +56,7 @@ pub struct LicensingService {
     grantor: GrantorHandle,
     /// Stores usage on this node's disk until it is added to the cluster's totals.
     journal: JournalHandle,
-    /// Gives access to the *ledger*, the cluster's replicated state.
+    /// Gives access to the ledger.
     consensus: Consensus,
     clock: Clock,
     observations: Observations,

@@ -5,8 +5,7 @@
 //! Each item carries a *receipt*: the engine's proof of a checkout, which names the licensed
 //! features. The grantor (the actor that grants licenses) verifies the receipt, and matches the
 //! work to those features. A numbered report is stored in the node's on-disk journal, and goes from
-//! there to the ledger (the Raft state machine). Work that can't be counted is listed in the
-//! response, and logged.
+//! there to the ledger. Work that can't be counted is listed in the response, and logged.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};

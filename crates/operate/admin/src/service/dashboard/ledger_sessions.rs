@@ -1,4 +1,4 @@
-//! The dashboard's shared sessions, on top of the ledger (the Raft state machine).
+//! The dashboard's shared sessions, on top of the ledger.
 //!
 //! Each request of a browser is checked against this node's replica, so it needs no leader, and a
 //! revocation takes effect as soon as the node applies it. A token has the number of its entry. If

@@ -15,6 +15,8 @@ use std::time::Duration;
 use leasehold_ledger::cloud::DAY_MS;
 use leasehold_ledger::id::ShortText;
 use leasehold_ledger::sign_ins::{Inviter, SignInLink, SignInRole};
+use leasehold_node::actors::history::cluster_time_ms;
+use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::certificates::Certificates;
 use leasehold_sessions::{
     InvitationNumber, LINK_LIFETIME, MAX_SESSION_AGE, SessionStore, UserIdentity, generate_secret,
@@ -49,6 +51,7 @@ pub struct DashboardService {
     /// The node's configuration, as lines for display.
     pub settings: Vec<String>,
     pub certificates: Certificates,
+    pub context: NodeContext,
 }
 
 #[tonic::async_trait]
@@ -135,6 +138,7 @@ impl Dashboard for DashboardService {
         Ok(Response::new(v1::ShowSettingsResponse {
             settings: self.settings.clone(),
             certificates: certificates.collect(),
+            cluster_unix_ms: Some(cluster_time_ms(&self.context)),
             sessions: self.list().filter(|entry| !entry.is_unused_link).collect(),
         }))
     }

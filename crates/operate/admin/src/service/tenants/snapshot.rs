@@ -1,5 +1,5 @@
-//! Joins the policy in the ledger (the replicated state) with the leader's sums of units in use and
-//! its counts of denials. The API and the metrics both read tenants from here.
+//! Joins the policy in the ledger with the leader's sums of units in use and its counts of denials.
+//! The API and the metrics both read tenants from here.
 //!
 //! The snapshot copies little, and computes a tenant's numbers on request. So the ledger is not
 //! locked while thousands of tenants are sorted or exported.

@@ -2,9 +2,8 @@
 //! units this node holds, how many are in use, and how many it is returning. The rest is free to
 //! grant to engines.
 //!
-//! The *ledger*, the Raft-replicated state machine, gives units to a node as *allocations*. The
-//! node learns of them from *views*, which come with the leader's responses. There are two kinds of
-//! allocation:
+//! The ledger gives units to a node as *allocations*. The node learns of them from *views*, which
+//! come with the leader's responses. There are two kinds of allocation:
 //!
 //! * The node's *own* allocation of a pool has the units that the node has requested from the
 //!   leader ([`PoolBalance`]).

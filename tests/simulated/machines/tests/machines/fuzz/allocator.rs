@@ -3,7 +3,7 @@
 //!
 //! It runs a random sequence of [`AllocatorStep`]s: requests from nodes, clock ticks, and results
 //! of the allocator's own Raft proposals. Proposals commit in any order to a real replica of the
-//! ledger (the Raft state machine), and the allocator sometimes gets fake outcomes for them.
+//! ledger, and the allocator sometimes gets fake outcomes for them.
 
 use leasehold_leader::allocator::Allocator;
 use leasehold_leader::allocator::message::{AllocatorEffect, HeartbeatRequest, OpenLeaseRequest};

@@ -1,5 +1,5 @@
 //! Proptest strategies for the fuzz tests. Each function generates one type of input, from ids and
-//! numbers up to commands for the ledger (the Raft state machine) and messages between nodes.
+//! numbers up to commands for the ledger and messages between nodes.
 //!
 //! Most values come from small ranges, so that they often match the nodes, pools and license sets
 //! of the test cluster. The others are ids that don't exist, and numbers at every limit. The values

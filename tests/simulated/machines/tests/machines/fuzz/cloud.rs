@@ -1,6 +1,6 @@
 //! Fuzz input for the exchange with the vendor's server ("the cloud"): the cluster sends usage
-//! reports, and the vendor replies with entitlements. The ledger, the Raft state machine, records
-//! each step as a [`CloudCommand`].
+//! reports, and the vendor replies with entitlements. The ledger records each step as a
+//! [`CloudCommand`].
 //!
 //! [`command`] generates random commands. Reports and replies are signed and encrypted, so random
 //! bytes never pass as one. [`steer`] replaces them with valid ones, using a stub vendor.
