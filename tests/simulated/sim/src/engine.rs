@@ -448,6 +448,7 @@ impl SimWorld {
             return;
         };
         self.trace(|| format!("engine {engine} ends its call"));
+        self.note_ended_call(&licensed);
         match self.rng.below(20) {
             0 => self.event_counts.count("fault engine gone without check-in"),
             1 => {

@@ -276,10 +276,10 @@ fn isolations_within_autonomy(plan: &RunPlan, rng: &mut SeededRng) -> Vec<(TrueT
     };
     let mut faults = Vec::new();
     let mut at = lease;
-    if rng.chance_per_mille(500) {
+    if rng.chance_per_mille(500) || plan.is_dense {
         let lasts = plan.autonomy_s.unwrap_or(0) * SECOND;
-        let is_change_known = plan.is_dense && rng.chance_per_mille(600);
-        let delay = if is_change_known { rng.below(2 * plan.timings.heartbeat_ms * MS) } else { 0 };
+        let is_change_known = plan.is_dense && rng.chance_per_mille(700);
+        let delay = if is_change_known { rng.below(plan.timings.heartbeat_ms * MS) } else { 0 };
         faults.extend([(at + delay, isolate(lasts, true)), (at + MS, SimFault::NewEntitlement)]);
         at += lasts + lease;
     }

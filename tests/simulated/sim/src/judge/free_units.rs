@@ -12,7 +12,7 @@ use leasehold_types::entitlement::SetKind;
 
 use super::core_callers::is_for_site;
 use crate::clock::TrueTime;
-use crate::engine::EngineRpc;
+use crate::engine::{EngineRpc, LicensedCall};
 use crate::event::MachineIndex;
 use crate::world::SimWorld;
 
@@ -22,6 +22,8 @@ pub(super) struct FreeUnits {
     since: BTreeMap<(SiteName, FeatureId), Vec<TrueTime>>,
     /// The calls that were granted at a healthy machine. `None`: something has happened to them since.
     granted_at: BTreeMap<CheckoutId, Option<MachineIndex>>,
+    /// When the license of each ended call would have expired. After that, another call may have its units.
+    licensed_until: BTreeMap<CheckoutId, TrueTime>,
     /// The units of each pool in all receipts so far.
     given: BTreeMap<PoolId, u64>,
     /// When a node last issued a receipt with the feature.
@@ -73,12 +75,18 @@ impl SimWorld {
         }
     }
 
+    pub(crate) fn note_ended_call(&mut self, call: &LicensedCall) {
+        self.judge.free.licensed_until.insert(call.content.checkout, call.valid_until_true);
+    }
+
     /// Call this when an engine learns that a machine has accepted its check-in.
     pub(crate) fn note_checkin(&mut self, rpc: &EngineRpc, receipt: &[u8]) {
         let machine = rpc.machine;
         let Ok(receipt) = self.receipt_keys.open(receipt) else { return };
         let Some(granted_at) = self.judge.free.granted_at.remove(&receipt.checkout) else { return };
-        if receipt.node != self.machines[machine].node
+        let licensed_until = self.judge.free.licensed_until.remove(&receipt.checkout);
+        if licensed_until.is_none_or(|until| until <= self.now)
+            || receipt.node != self.machines[machine].node
             || self.was_renewed_elsewhere(receipt.checkout, machine)
         {
             return;

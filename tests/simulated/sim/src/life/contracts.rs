@@ -2,6 +2,7 @@
 
 use leasehold_ledger::policy::TenantRules;
 use leasehold_ledger::units::Units;
+use leasehold_types::date::DAY_MS;
 use leasehold_types::entitlement::{Date, FeatureLine, LicenseSet, SetKind};
 
 use super::Verdict;
@@ -10,7 +11,6 @@ use crate::entitlements::{parse, production_set};
 
 /// What each of the two sets has on the first day.
 pub(super) const FIRST_UNITS: u64 = 20;
-const DAY_MS: i64 = 86_400_000;
 
 pub(super) fn first_sets() -> Vec<LicenseSet> {
     let covers = vec![parse("east")];
@@ -126,12 +126,12 @@ impl TwoSites {
     }
 
     fn begin_next_day(&mut self) {
-        self.cluster.step_wall_clocks(DAY_MS);
+        self.cluster.step_wall_clocks(DAY_MS.cast_signed());
         self.wait(40_000);
     }
 
     fn day(&self, days_ahead: i64) -> Date {
-        Date::from_unix_ms(self.cluster.now().wall_ms + days_ahead * DAY_MS)
+        Date::from_unix_ms(self.cluster.now().wall_ms + days_ahead * DAY_MS.cast_signed())
             .expect("a day of this century")
     }
 }

@@ -16,9 +16,9 @@
 use std::collections::BTreeMap;
 
 use leasehold_grantor::receipt::Receipt;
-use leasehold_ledger::SetRecord;
 use leasehold_ledger::id::{AllocationId, CheckoutId, Epoch, PoolId};
 use leasehold_ledger::policy::Cap;
+use leasehold_ledger::{AllocationState, SetRecord};
 use leasehold_messages::FeatureUnits;
 
 use super::calls::CallFacts;
@@ -73,9 +73,11 @@ impl SimWorld {
         let covered_until = &mut self.tenants.promises.covered_until;
         for (_, allocation) in ledger.allocations() {
             let Some(node) = ledger.node(allocation.node) else { continue };
-            let works = node.lease.as_ref().is_some_and(|lease| {
-                lease.epoch == allocation.epoch && lease.is_live_and_connected()
-            });
+            // A node with an autonomy may be back while its other units are still frozen.
+            let works = allocation.state == AllocationState::Live
+                && node.lease.as_ref().is_some_and(|lease| {
+                    lease.epoch == allocation.epoch && lease.is_live_and_connected()
+                });
             if node.site != covered_site || works {
                 continue;
             }
