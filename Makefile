@@ -4,7 +4,7 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 .PHONY: help demo docs screenshot build dist packages ivr sbom check test system-test lint slow sim chaos bench record tools \
 	ci release-check release-check-matrix quick-lint test-packages programs test-programs test-tools \
-	system-test-plan long-tests browser-packages release-tools
+	system-test-plan long-tests browser-packages release-tools waiting-tools
 # Tests that measure time must not run beside a build.
 .NOTPARALLEL:
 
@@ -31,8 +31,15 @@ REVISION ?= 1
 # A second processor for `make packages`. Other build systems put MACHINE into the environment.
 ADDED_MACHINE := $(if $(filter command line,$(origin MACHINE)),$(MACHINE))
 
-# `scenes` is a part of `chaos`, and `traces` has no verdict.
-RELEASE_CHECKS = lint test system-test demo docs dist $(filter-out scenes traces,$(call names,scripts/make/slow.mk scripts/make/sim.mk)) chaos bench
+# How many minutes the ten stages of seeded simulations share in `make release-check`.
+BUDGET ?= 60
+# These mostly wait for real time, and give no figures. So they run side by side, the longest first.
+WAITING_CHECKS := dashboard silent upgrade pages alerts clients stops exchange homecoming run killed-vendor restored-vendor license-nodes office-api
+# `scenes` is a part of `chaos`, `policies` of `cluster`, and `traces` has no verdict.
+LONE_CHECKS = $(filter-out scenes policies traces $(WAITING_CHECKS),$(call names,scripts/make/slow.mk scripts/make/sim.mk))
+RELEASE_CHECKS = lint test system-test demo docs dist $(WAITING_CHECKS) $(LONE_CHECKS) chaos bench
+CHOSEN_CHECKS = $(or $(T),$(RELEASE_CHECKS))
+CHOSEN_WAITING = $(filter $(WAITING_CHECKS),$(CHOSEN_CHECKS))
 
 STAGE := @scripts/make/stage
 # For what users run: see .cargo/config.toml.
@@ -109,9 +116,10 @@ lint: quick-lint ## Formatting, clippy, crate arrows, shape, docs, dependencies:
 ci: ## What CI runs: the lints that compile no Rust, both kinds of tests, and the other lints
 	$(STAGE) "CI" .ci/run
 
-release-check: ## Before a release: every test, simulation and benchmark, as root, for many hours; it can be continued (T=NAMES)
+release-check: ## Before a release: every test, simulation and benchmark, as root, for a night; it can be continued (T=NAMES BUDGET=60)
 	$(if $(filter-out $(RELEASE_CHECKS),$(T)),$(error T=$(T) is unknown. Expected some of: $(RELEASE_CHECKS)))
-	@CI=true scripts/release/release-check target/release-check $(or $(T),$(RELEASE_CHECKS))
+	@CI=true SIDE_BY_SIDE="$(WAITING_CHECKS)" STAGE_MINUTES=$$((($(BUDGET) + 9) / 10)) scripts/release/release-check target/release-check \
+		$(if $(word 2,$(CHOSEN_WAITING)),$(patsubst $(firstword $(CHOSEN_WAITING)),waiting-tools $(firstword $(CHOSEN_WAITING)),$(CHOSEN_CHECKS)),$(CHOSEN_CHECKS))
 
 slow: ## Run one suite of long tests (T=NAME), or all suites: as root, for hours; some rewrite docs/internals/results
 	@$(call run,scripts/make/slow.mk,$(or $(T),$(call names,scripts/make/slow.mk)))
@@ -146,6 +154,13 @@ quick-lint:
 	$(STAGE) "gRPC API" scripts/lint/check-api
 	$(STAGE) "examples, and the script and tests of the dashboard" scripts/lint/check-examples
 	$(STAGE) "SDKs" sdk/check
+
+# All that the suites of WAITING_CHECKS would build or install, so that none of them runs beside a build.
+waiting-tools: browser-packages test-tools programs
+	$(STAGE) "tools" scripts/setup run
+	$(STAGE) "browser tests" tests/system/dashboard/run --prepare
+	$(STAGE) "Alertmanager" scripts/tools/prometheus --alertmanager
+	$(STAGE) "earlier releases" bash -ec 'for release in tests/releases/*/; do scripts/release/released-programs "$$(basename "$$release")"; done'
 
 # For the nightly workflow.
 release-check-matrix:

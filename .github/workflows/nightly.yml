@@ -45,7 +45,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: make release-check T=${{ matrix.target }}
+      - run: make release-check T=${{ matrix.target }} BUDGET=300
       - if: always()
         uses: actions/upload-artifact@v4
         with:

@@ -1,5 +1,5 @@
 //! Safety checks of the members simulator: all nodes apply the same log entries and get the same
-//! ledger (the replicated state), and no acknowledged write is lost.
+//! ledger, and no acknowledged write is lost.
 //!
 //! `world` compares the nodes after each step, and looks for the writes at the end of a run. Only
 //! nodes of the same *generation* (the secret id of a cluster) are compared, because an operator's

@@ -250,8 +250,7 @@ impl Cluster {
         pools.into_iter().find(|pool| pool.feature == feature).expect("the feature's pool")
     }
 
-    /// The units that the ledger (the replicated state) has allocated to node `allocated_to`,
-    /// according to node `id`.
+    /// The units that the ledger has allocated to node `allocated_to`, according to node `id`.
     ///
     /// # Panics
     /// If node `id` does not answer, or does not know the other node.

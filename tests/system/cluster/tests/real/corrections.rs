@@ -171,7 +171,7 @@ async fn a_node_that_was_one_of_several_refuses_to_be_restored() {
 }
 
 /// If an entry can't be applied, all nodes have to skip it. If an operator lets only one node skip
-/// an entry, its ledger (the replicated state) diverges from the others' from then on.
+/// an entry, its ledger diverges from the others' from then on.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_skips_an_entry_by_itself_grants_nothing_until_all_nodes_skip_it() {
     let mut cluster = Cluster::start(ClusterSettings::quick(), 3, &ENTITLED).await;
