@@ -89,8 +89,9 @@ def test_capacity_counts_only_the_callers_whom_more_units_would_have_served(one_
     person.go_to("Capacity")
     person.sees("Peak 6, with 6 bought")
     expect(person.page.locator("progress.warn, .plot .full")).to_have_count(2)
-    # Three callers at the same time need 4 more units. The last one lacks another feature.
-    for line in ["asr.tier2", "asr.tier2", "asr.tier2=2", "1e5"]:
+    # Three callers at the same time need 4 more units. The others lack another feature, and
+    # fewer than four of them would be taken for typos.
+    for line in ["asr.tier2", "asr.tier2", "asr.tier2=2", *["1e5"] * 4]:
         assert node.as_engine("checkout", line, check=False).returncode != 0
     person.sees("An estimated 10 units would have served them: 4 more than you have today.")
     expect(person.page.locator("progress.bad, .plot .short")).to_have_count(2)
@@ -103,7 +104,7 @@ def test_capacity_counts_only_the_callers_whom_more_units_would_have_served(one_
     lines = csv.DictReader(download.value.path().read_text().splitlines())
     columns = ["feature", "went_without", "for_lack_of_units", "more_units_estimate"]
     denied = [[line[it] for it in columns] for line in lines if int(line["went_without"] or 0)]
-    assert denied == [["'1e5", "1", "", ""], ["asr.tier2", "3", "3", "4"]]
+    assert denied == [["'1e5", "4", "", ""], ["asr.tier2", "3", "3", "4"]]
 
     last_month = in_days(0).replace(day=1) - datetime.timedelta(days=1)
     person.page.get_by_label("Month").select_option(f"{last_month:%Y-%m}")

@@ -160,7 +160,7 @@ def test_a_leader_with_a_slow_disk_steps_down(three_sites, sign_in, tmp_path):
     person.screenshot("incident-06-slow-disk")
     person.follow(f"Let {slow.name} step down")
     person.confirm(f"Let {slow.name} step down", "its disk is slow")
-    person.sees(re.compile(f"{slow.name}{slow.site}voter"))
+    person.sees(re.compile(f"{slow.name}{slow.site}upvoter"))
     delay.unlink()
     person.sees_all_well()
 

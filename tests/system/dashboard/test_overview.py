@@ -26,7 +26,7 @@ def test_the_calls_of_a_dead_site_move_in_the_picture(browser):
         expect(page.locator(".map .local")).to_have_count(3)
         demo.command("kill east")
         expect(page.locator(".site.bad")).to_contain_text(re.compile(r"\d+ moved to"))
-        card = page.locator(".incident:has(.timeline)")
+        card = page.locator(".incident", has_text="Site east")
         expect(card).to_contain_text(re.compile("Last sign of life.*activated.*served by"))
         expect(card).to_be_in_viewport(ratio=1)
         calls = page.locator(".flow .calls").first

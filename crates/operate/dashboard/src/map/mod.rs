@@ -57,7 +57,7 @@ fn draw_site(
     let nodes: Vec<MapNode> = members().map(|node| draw_node(overview, node)).collect();
     let name = site.name.clone();
     if overview.leaderless.is_some() {
-        let best = nodes.iter().min_by_key(|node| (node.tone != Tone::Good, node.tone));
+        let best = nodes.iter().min_by_key(|node| node.tone);
         let (tone, state) = best.map_or((Tone::Plain, "not known"), |node| (node.tone, node.state));
         return MapSite { name, tone, state: state.to_owned(), nodes, ..MapSite::default() };
     }
@@ -88,9 +88,7 @@ fn draw_node(overview: &ClusterOverview, node: &v1::NodeStatus) -> MapNode {
         tone,
         state,
         is_leader: overview.status.leader == Some(node.node_id),
-        checkouts: overview
-            .running_calls(node)
-            .filter(|_| tone == Tone::Good && overview.leaderless.is_none()),
+        checkouts: overview.running_calls(node).filter(|_| tone == Tone::Good),
         units_in_use: node.units_in_use.unwrap_or(0),
     }
 }

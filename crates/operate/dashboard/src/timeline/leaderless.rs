@@ -45,7 +45,7 @@ mod tests {
         let voter = |node_id| v1::Voter { node_id, answers: node_id == 3, ..Default::default() };
         let voters = [1, 2, 3].map(voter).into();
         overview.leaderless = Some(v1::Leaderless { voters, ..Default::default() });
-        let expected = ["Lease of a-1 ended", "Last update from a leader"];
+        let expected = ["a-1 declared down", "Last update from a leader"];
         assert_eq!(texts(&steps(&overview, &events)), expected);
     }
 }

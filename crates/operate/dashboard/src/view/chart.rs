@@ -332,7 +332,7 @@ mod tests {
             r#"class="without" d="M1 8h1h0""#,
             r#"class="lost" d="M1 22h1h0""#,
             r#"class="event" x="75.00%"><title>&#60;b"#,
-            "No service||30s;Lost calls||4?;Went without||97?",
+            "No service||30s;Lost calls||4 (not exact);Went without||97 (not exact)",
             ">05:31<",
         ] {
             assert!(html.contains(expected), "{expected} in {html}");

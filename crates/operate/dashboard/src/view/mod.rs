@@ -42,6 +42,8 @@ pub(crate) fn node_state(
 ) -> (Tone, &'static str) {
     let state = node_state_label(node, overview.leaderless.as_ref());
     let tone = match state {
+        // Without a leader, a node that is up may still grant nothing.
+        "up" if overview.leaderless.is_some() => Tone::Plain,
         "up" => Tone::Good,
         "down" | "down or isolated" => Tone::Bad,
         "removed" | "not known" => Tone::Plain,

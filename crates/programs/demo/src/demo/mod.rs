@@ -207,6 +207,7 @@ async fn run_scenario(
     let mut timeline = DemoTimeline::new(cluster, &engines, &mut draws, screen, entitled.clone());
     timeline.begin().await;
     timeline.run_timeline(plan.traffic).await?;
+    timeline.continue_while_frozen().await?;
     engines.hang_up();
     timeline.wait_until_settled().await?;
     let TimelineResults {

@@ -111,11 +111,9 @@ const FOLLOWER_DOWNTIME: Duration = Duration::from_secs(20);
 /// How long the killed leader stays down. It runs again before its lease ends.
 const LEADER_DOWNTIME: Duration = Duration::from_secs(4);
 
-/// Calls go on for this long after the kills. If they ran while the backup set drains, they would move
-/// to production units, and the demo would have to wait another 30 s for the units that they leave.
-const CALM_END: Duration = Duration::from_secs(11);
-/// A shorter demo needs all its time for the kills.
-const SHORTEST_FULL_STORY: Duration = Duration::from_secs(51);
+/// A backup set drains when its site has been up for 30 s. Calls that still ran then would move to production
+/// units, and the demo would have to wait another 30 s for the units that they leave.
+const HANG_UP_AFTER_RESTART_MS: u64 = 29_000;
 /// The events that the screen shows without `--details`.
 const STORY_EVENTS: [&str; 6] =
     ["site.down", "site.up", "set.activated", "set.draining", "set.standing-by", "units.thawed"];
@@ -123,9 +121,7 @@ const STORY_EVENTS: [&str; 6] =
 /// Returns the times at which the follower and the leader are killed. The follower runs again
 /// before the leader is killed.
 pub(super) fn kill_times(traffic_duration: Duration) -> [Duration; 2] {
-    let kills_within =
-        traffic_duration.saturating_sub(CALM_END).max(traffic_duration.min(SHORTEST_FULL_STORY));
-    [kills_within / 4, kills_within * 3 / 4]
+    [traffic_duration / 4, traffic_duration * 3 / 4]
 }
 
 /// Returns the actions in their order. In a short demo, the killed nodes stay down for a shorter
@@ -215,6 +211,20 @@ impl<'a> DemoTimeline<'a> {
             schedule.peek().is_none(),
             "not all nodes were healthy when the next node was due to be killed"
         );
+        Ok(())
+    }
+
+    /// Lets the calls go on while the demo has to wait for frozen units anyway.
+    pub(super) async fn continue_while_frozen(&mut self) -> anyhow::Result<()> {
+        let restarted_ms = self.outages.first().map_or(0, |outage| outage.started_ms);
+        let mut ticks = tokio::time::interval(TICK_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        while self.engines.clock.now() < restarted_ms.saturating_add(HANG_UP_AFTER_RESTART_MS) {
+            ticks.tick().await;
+            if self.observe().await?.frozen_units() == Some(0) {
+                break;
+            }
+        }
         Ok(())
     }
 

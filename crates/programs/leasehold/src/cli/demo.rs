@@ -36,12 +36,12 @@ pub(super) struct DemoOptions {
     /// sites.
     #[arg(long, value_name = "TIME", value_parser = parse_round_trip)]
     wan: Option<Duration>,
-    /// How long engines make calls. After that, the demo waits until no unit is frozen, and checks
+    /// How long engines make calls at least. After that, the demo waits until no unit is frozen, and checks
     /// that all units are free.
     #[arg(
         long,
         value_name = "N",
-        default_value_t = 62,
+        default_value_t = 51,
         value_parser = clap::value_parser!(u64).range(30..=3_600)
     )]
     seconds: u64,

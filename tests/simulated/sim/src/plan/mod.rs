@@ -357,7 +357,7 @@ const SLOW_COMMITS: DelayRange = DelayRange::new(5 * MS, 200 * MS);
 /// The delay of commits if each sync takes a second.
 pub(crate) const SLOW_SYNCS: DelayRange = DelayRange::new(SECOND, 2 * SECOND);
 /// The same for the slowest syncs with which no single fault may cost a call.
-const TOLERATED_SYNCS: DelayRange = DelayRange::new(SECOND / 2, SECOND);
+const TOLERATED_SYNCS: DelayRange = DelayRange::new(SECOND / 4, SECOND / 2);
 
 impl NetworkPlan {
     /// The longest time for a request to the leader, its commit and the answer.

@@ -264,7 +264,11 @@ mod tests {
             });
         }
         let text = text(&ClusterOverview::from_status(status));
-        assert!(text.lines().all(|line| line.chars().count() <= WIDTH), "{text}");
+        // A command is never broken.
+        assert!(
+            text.lines().all(|line| line.len() <= WIDTH || line.contains("$ leasehold")),
+            "{text}"
+        );
         let mut rest = text.as_str();
         for part in [
             "PROBLEM ",
