@@ -109,9 +109,7 @@ impl Grantor {
         let scope = self.pool_scope(&item.lines, item.engine_build, tenant, PoolReach::OwnFirst);
         let scope = PoolScope { may_refer, ..scope };
         let has_permits = self.has_free_permits(right, tenant, &item.lines);
-        if has_permits
-            && (is_isolated || self.can_bypass_queue(now, &item.lines, scope))
-            && let Ok(lines) = self.take_units(now, &item.lines, scope)
+        if has_permits && let Some(lines) = self.take_units_at_once(now, right, &item.lines, scope)
         {
             let answer = self.grant(now, origin, lines, 0);
             self.answer(ticket, answer);

@@ -327,7 +327,7 @@ impl Grantor {
             {
                 self.serve_waiter(now, waiter, granted);
                 if right == GrantingRight::Leased {
-                    self.pass_on_units_kept_for(now.steady, &key);
+                    self.pass_on_kept_units(now.steady, &key.lines, key.scope);
                 }
             } else {
                 if right == GrantingRight::Leased {
@@ -342,15 +342,30 @@ impl Grantor {
 
     /// Grants a request that has its permits and is in no queue. Returns it if it has to wait.
     pub(crate) fn serve_at_once(&mut self, now: Now, waiter: Waiter) -> Option<Waiter> {
+        let right = self.granting_right(now);
+        let Some(granted) = self.take_units_at_once(now, right, &waiter.lines, waiter.scope) else {
+            return Some(waiter);
+        };
+        self.serve_waiter(now, waiter, granted);
+        None
+    }
+
+    /// Takes units for a request that is in no queue, unless earlier requests go first.
+    pub(crate) fn take_units_at_once(
+        &mut self,
+        now: Now,
+        right: GrantingRight,
+        lines: &[FeatureUnits],
+        scope: PoolScope,
+    ) -> Option<ReceiptLines> {
         // An isolated node holds no units back for waiting requests.
-        let is_isolated = self.granting_right(now) != GrantingRight::Leased;
-        if (is_isolated || self.can_bypass_queue(now, &waiter.lines, waiter.scope))
-            && let Ok(granted) = self.take_units(now, &waiter.lines, waiter.scope)
-        {
-            self.serve_waiter(now, waiter, granted);
-            return None;
+        if right == GrantingRight::Leased && self.queue.len() > 0 {
+            self.pass_on_kept_units(now.steady, lines, scope);
+            if !self.can_bypass_queue(now, lines, scope) {
+                return None;
+            }
         }
-        Some(waiter)
+        self.take_units(now, lines, scope).ok()
     }
 
     /// Queues a request that has its permits, or denies it if the queue is full.
@@ -367,12 +382,7 @@ impl Grantor {
     }
 
     /// Whether a new request can be served now without taking units reserved for waiting ones.
-    pub(crate) fn can_bypass_queue(
-        &self,
-        now: Now,
-        lines: &[FeatureUnits],
-        scope: PoolScope,
-    ) -> bool {
+    fn can_bypass_queue(&self, now: Now, lines: &[FeatureUnits], scope: PoolScope) -> bool {
         let mut reserved = ReservedUnits::new();
         let shares_feature =
             |demand: &GroupDemand<'_>| lines.iter().any(|line| demand.units_of(&line.feature) > 0);

@@ -29,7 +29,7 @@ impl Grantor {
         for (pool, _) in self.permit_needs(denial.tenant, &waiter.lines) {
             self.review_cap(now.steady, pool);
         }
-        self.pass_on_units_kept_for(now.steady, &waiter.queue_key());
+        self.pass_on_kept_units(now.steady, &waiter.lines, waiter.scope);
         match waiter.kind {
             WaiterKind::NewCheckout(origin) => {
                 for ticket in waiter.tickets {

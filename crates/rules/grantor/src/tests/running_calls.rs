@@ -251,6 +251,21 @@ fn a_unit_that_waited_with_a_denied_request_goes_to_the_node_that_recalled_it() 
 }
 
 #[test]
+fn a_new_request_does_not_take_a_unit_that_a_waiting_one_has_kept_from_a_recall() {
+    let mut fixture =
+        GrantorFixture::with_lease(vec![production_set("all", &[("cpa", 1), ("tts", 1)])]);
+    // Outside a priority window, a small request may pass a large one.
+    fixture.advance(PRIORITY_PERIOD_MS - fixture.now().steady.0 + PRIORITY_PERIOD_MS / 2);
+    fixture.expect_granted(1, &[("tts", 1)]);
+    fixture.submit(with_wait(450, checkout_item(2, &[("cpa", 1), ("tts", 1)])));
+    fixture.is_connected = false;
+    let recall = Recall { pool: FIRST_POOL, units: 1, waited_ms: 5_000 };
+    assert_eq!(fixture.grantor.handle_recall(fixture.now(), &[recall]), []);
+    let new_request = fixture.checkout(3, &[("cpa", 1)]);
+    assert_eq!(fixture.answer(new_request), None);
+}
+
+#[test]
 fn a_younger_request_does_not_inherit_a_recalled_unit_from_a_denied_one() {
     let mut fixture = GrantorFixture::with_lease(vec![production_set("all", &[("cpa", 2)])]);
     // Outside a priority window, a small request may pass a large one.
@@ -263,9 +278,9 @@ fn a_younger_request_does_not_inherit_a_recalled_unit_from_a_denied_one() {
     fixture.is_connected = true;
     fixture.deliver_operation(&fixture.unanswered_operation());
     fixture.is_connected = false;
+    let younger = fixture.submit(with_wait(450, checkout_item(3, &[("cpa", 1)])));
     let recall = Recall { pool: FIRST_POOL, units: 1, waited_ms: 5_000 };
     assert_eq!(fixture.grantor.handle_recall(fixture.now(), &[recall]), []);
-    let younger = fixture.submit(with_wait(450, checkout_item(3, &[("cpa", 1)])));
     fixture.advance(100);
     fixture.expect_denial(two_units);
     assert_eq!(fixture.grantor.headroom.recalled(FIRST_POOL), 1);

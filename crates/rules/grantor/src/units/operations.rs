@@ -22,15 +22,15 @@ use leasehold_ledger::command::{ActionOutcome, AllocationAction};
 use leasehold_ledger::id::{CheckoutId, Epoch, FeatureId, PoolId, TenantId};
 use leasehold_ledger::time::{Moment, Now};
 use leasehold_messages::{
-    AllocationRequest, AllocationResult, GrantorReport, LedgerOperation, OperationResponse,
-    PeerRequest, PoolUse, Recall, has_priority_over,
+    AllocationRequest, AllocationResult, FeatureUnits, GrantorReport, LedgerOperation,
+    OperationResponse, PeerRequest, PoolUse, Recall, has_priority_over,
 };
 use leasehold_types::limits::{ACTIONS_PER_OPERATION_MAX, RESERVATIONS_MAX, WAIT_MS_MAX};
 
 use crate::Grantor;
 use crate::calls::hand_over::to_allocation_lines;
 use crate::calls::states::CheckoutState;
-use crate::queue::wait_queue::{GroupDemand, QueueKey, WaiterId};
+use crate::queue::wait_queue::{GroupDemand, WaiterId};
 use crate::tenants::reserved_parts::PoolScope;
 
 /// The maximum number of the grantor's own actions in one operation. The rest of the limit is left
@@ -86,11 +86,16 @@ impl Grantor {
         balance.free().saturating_sub(reserved)
     }
 
-    /// A request that leaves the queue may have kept free units from a recall. Those that it has not
-    /// taken go to the node that asked, not to the younger requests behind it.
-    pub(crate) fn pass_on_units_kept_for(&mut self, now: Moment, request: &QueueKey) {
-        for line in &request.lines {
-            for pool in self.pools_for(&line.feature, request.scope) {
+    /// A waiting request may keep free units from a recall. If it leaves the queue without them, or a
+    /// new request would take them, they go to the node that asked first.
+    pub(crate) fn pass_on_kept_units(
+        &mut self,
+        now: Moment,
+        lines: &[FeatureUnits],
+        scope: PoolScope,
+    ) {
+        for line in lines {
+            for pool in self.pools_for(&line.feature, scope) {
                 if self.has_remote_waiter_priority(now, pool) {
                     let left =
                         self.balances.free(pool).saturating_sub(self.headroom.recalled(pool));
