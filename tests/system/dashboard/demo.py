@@ -64,7 +64,9 @@ def take_picture() -> None:
             demo.wait_for_console()
             demo.sign_in(page)
             expect(page.locator("#health.good")).to_be_visible()
-            expect(page.locator("#live")).to_contain_text(re.compile(r"Checkouts granted\s*[6-9]\d\d"))
+            expect(page.locator("#live")).to_contain_text(
+                re.compile(r"Checkouts granted\s*[6-9]\d\d")
+            )
             demo.command("kill central")
             expect(page.locator(".map .flow").first).to_be_attached()
             expect(page.locator(".incident .timeline").first).to_contain_text("activated")

@@ -59,7 +59,9 @@ def test_a_site_is_down_and_its_backup_set_waits_for_an_operator(three_sites, si
     person.sees("If one more node fails, the cluster stops granting licenses")
     person.sees("The backup set backup waits for you to activate it.")
     expect(person.page.locator(".incident")).to_have_count(1)
-    person.sees(re.compile(f"Last sign of life from {dead.name}.*declared down"), within=".timeline")
+    person.sees(
+        re.compile(f"Last sign of life from {dead.name}.*declared down"), within=".timeline"
+    )
     person.sees("down", within=f"#site-{dead.site}")
     person.sees("Survives no more node failures")
     person.screenshot("incident-02-site-down")
@@ -110,7 +112,7 @@ def test_a_node_is_cut_off_by_a_firewall(three_sites, sign_in):
     subprocess.run(["nft", "-f", "-"], input=rules, text=True, check=True)
     try:
         inside.sees("This node has no leader", within="#health")
-        inside.sees("If they run, this node is cut off")
+        inside.sees("or else run the diagnostics, and repair the network")
         outside.sees(f"Node {cut.name} is down")
         run_diagnostics(outside)
         outside.sees(f"to {cut.name} at {cut.address('peers')}, step connection")
@@ -132,7 +134,7 @@ def test_there_is_no_leader_until_the_missing_nodes_are_started(three_sites, sig
     person.sees("This node has no leader", within="#health")
     person.sees("this node reaches 1 of 3 voting nodes, and needs 2")
     missing = sorted([leader, other], key=lambda node: node.id)
-    person.sees(f"No answer from {missing[0].name}, {missing[1].name}. Start these nodes.")
+    person.sees(f"Start {missing[0].name}, {missing[1].name}, or else run the diagnostics")
     expect(person.page.locator(".incident")).to_have_count(1)
     expect(person.page.locator("#map-sites .good")).to_have_count(0)
     expect(person.page.locator("#map-sets")).to_have_css("filter", "grayscale(1)")

@@ -47,10 +47,18 @@ def test_two_sites_have_no_leader(form_cluster, sign_in):
     cluster.install()
     for name, home in [("production", "east"), ("backup", "west")]:
         east.command("set", "place", name, "--home", home, "--autonomy=unlimited", "--reason=two")
-    until("the units are placed", lambda: all(it["units_lent"] for it in east.ask("status")["nodes"]))
+    until(
+        "the units are placed", lambda: all(it["units_lent"] for it in east.ask("status")["nodes"])
+    )
     person = sign_in(west)
     east.kill()
-    both_show("no-leader", west, person, "from backup set backup", "It has no units of asr.tier1")
+    both_show(
+        "no-leader",
+        west,
+        person,
+        "from backup set backup",
+        "Callers of asr.tier1, tts.emma are denied",
+    )
 
 
 def test_a_contract_is_about_to_end(one_node, sign_in):

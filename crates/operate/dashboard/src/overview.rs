@@ -42,7 +42,7 @@ pub(crate) async fn fetch(api: &InProcessApi) -> Result<ClusterOverview, Status>
 
 /// The top of every page: the cluster's health, and the source and age of the numbers.
 pub(crate) fn headline(overview: &ClusterOverview) -> Headline {
-    let Verdict { severity, sentence } = overview.verdict();
+    let Verdict { grade, sentence } = overview.verdict();
     let leader = overview.status.leader.map_or("none".to_owned(), |id| overview.node_name(id));
     // Without a leader, the state is as old as the last heartbeat that this node has applied.
     // `picture_age_ms` is that age. Otherwise, the age is that of the oldest node statistics.
@@ -51,7 +51,7 @@ pub(crate) fn headline(overview: &ClusterOverview) -> Headline {
     let age_ms = leaderless_age_ms.or(overview.status.figures_age_ms).unwrap_or(0);
     let cached_for_ms = u64::try_from(overview.fetched_at.elapsed().as_millis()).unwrap_or(0);
     let incomplete_notice =
-        if overview.status.cluster_wide { "" } else { " They lack nodes that have not reported." };
+        if overview.status.cluster_wide { "" } else { " Some nodes' numbers are missing." };
     let time = overview.format_time(Timestamp::now().as_millisecond());
     let source = format!(
         "Answered by {} at {time}, with numbers up to {} old.{incomplete_notice} Leader: {leader}.",
@@ -59,7 +59,7 @@ pub(crate) fn headline(overview: &ClusterOverview) -> Headline {
         format_rough_duration(age_ms.saturating_add(cached_for_ms)),
     );
     Headline {
-        tone: tone(severity),
+        tone: tone(grade),
         sentence,
         source,
         time,

@@ -2,7 +2,7 @@
 
 /// How much something matters to an operator, the worst last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Severity {
+pub enum Grade {
     Good,
     Warn,
     Bad,
@@ -11,7 +11,7 @@ pub enum Severity {
 /// Something that is wrong, and what to do about it.
 #[derive(Clone, Debug)]
 pub struct Concern {
-    pub severity: Severity,
+    pub grade: Grade,
     pub what: String,
     /// May be empty.
     pub advice: String,
@@ -46,12 +46,8 @@ pub enum NextStep {
 }
 
 impl Concern {
-    pub(crate) fn new(
-        severity: Severity,
-        what: impl Into<String>,
-        advice: impl Into<String>,
-    ) -> Self {
-        Self { severity, what: what.into(), advice: advice.into(), steps: Vec::new() }
+    pub(crate) fn new(grade: Grade, what: impl Into<String>, advice: impl Into<String>) -> Self {
+        Self { grade, what: what.into(), advice: advice.into(), steps: Vec::new() }
     }
 
     pub(crate) fn with_steps(mut self, steps: impl IntoIterator<Item = NextStep>) -> Self {

@@ -32,7 +32,7 @@ pub enum Subject {
 #[derive(Debug)]
 pub struct Incident {
     pub subject: Subject,
-    /// Has the severity and the steps of the whole incident.
+    /// Has the grade and the steps of the whole incident.
     pub cause: Concern,
     pub details: Vec<Concern>,
     pub omitted_details: usize,
@@ -62,14 +62,14 @@ fn group(concerns: Vec<(Subject, Concern)>) -> Vec<Incident> {
             });
         }
     }
-    incidents.sort_by_key(|incident| Reverse(incident.cause.severity));
+    incidents.sort_by_key(|incident| Reverse(incident.cause.grade));
     incidents
 }
 
 /// Adds a concern, without the advice and the steps that the incident has already.
 fn add_detail(incident: &mut Incident, mut detail: Concern) {
     let Incident { cause, details, omitted_details, .. } = incident;
-    cause.severity = cause.severity.max(detail.severity);
+    cause.grade = cause.grade.max(detail.grade);
     for step in std::mem::take(&mut detail.steps) {
         let is_new = !cause.steps.contains(&step);
         if is_new && cause.steps.len() < MAX_STEPS {
@@ -161,24 +161,24 @@ pub fn covers_site(set: &v1::BackupSet, site: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{NextStep, Severity};
+    use crate::{Grade, NextStep};
 
     #[test]
     fn concerns_of_one_subject_make_one_incident_that_repeats_nothing() {
-        let concern = |severity, what: &str| {
-            Concern::new(severity, what, "Repair it.").with_steps([NextStep::SeeNodes])
+        let concern = |grade, what: &str| {
+            Concern::new(grade, what, "Repair it.").with_steps([NextStep::SeeNodes])
         };
         let east = || Subject::Site("east".to_owned());
         let incidents = group(vec![
-            (Subject::Other, concern(Severity::Warn, "clock")),
-            (east(), concern(Severity::Warn, "node")),
-            (Subject::Other, concern(Severity::Warn, "disk")),
-            (east(), concern(Severity::Bad, "quorum")),
+            (Subject::Other, concern(Grade::Warn, "clock")),
+            (east(), concern(Grade::Warn, "node")),
+            (Subject::Other, concern(Grade::Warn, "disk")),
+            (east(), concern(Grade::Bad, "quorum")),
         ]);
         let causes: Vec<_> = incidents.iter().map(|incident| &incident.cause.what).collect();
         assert_eq!(causes, ["node", "clock", "disk"]);
         let Incident { cause, details, .. } = &incidents[0];
-        assert_eq!((cause.severity, cause.steps.len()), (Severity::Bad, 1));
+        assert_eq!((cause.grade, cause.steps.len()), (Grade::Bad, 1));
         assert_eq!((details[0].what.as_str(), details[0].advice.as_str()), ("quorum", ""));
     }
 }

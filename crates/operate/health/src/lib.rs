@@ -17,7 +17,7 @@ mod overview;
 mod verdict;
 
 pub use availability::FeatureAvailability;
-pub use concern::{Concern, NextStep, Severity};
+pub use concern::{Concern, Grade, NextStep};
 pub use concerns::{SLOW_SYNC_US, harm_subject, node_concerns, outage_concerns, rejection_advice};
 pub use flows::CheckoutFlows;
 pub use incidents::{Incident, Subject, covers_site};

@@ -8,7 +8,7 @@ use jiff::tz::TimeZone;
 use leasehold_display::format_local_time;
 use leasehold_wire::v1::{self, LeaseState};
 
-use crate::{FeatureAvailability, Severity};
+use crate::{FeatureAvailability, Grade};
 
 #[derive(Debug)]
 pub struct ClusterOverview {
@@ -41,13 +41,24 @@ impl ClusterOverview {
         }
     }
 
+    /// The features of which an isolated node that serves has no set. It names only those that have run out.
+    pub(crate) fn features_lacking_in_isolation(&self) -> impl Iterator<Item = &String> {
+        let service =
+            self.status.isolated_service.as_ref().filter(|service| service.obstacle.is_empty());
+        let lacking = self.features.iter().filter(move |(name, units)| {
+            units.is_exhausted() && service.is_some_and(|it| !it.exhausted_features.contains(name))
+        });
+        lacking.map(|(name, _)| name)
+    }
+
     /// How bad the lack of a leader is for callers.
-    pub fn leaderless_severity(&self) -> Severity {
+    pub fn leaderless_severity(&self) -> Grade {
         let service = self.status.isolated_service.as_ref();
         let is_served = service.is_some_and(|service| {
             service.obstacle.is_empty() && service.exhausted_features.is_empty()
         });
-        if is_served || self.is_electing() { Severity::Warn } else { Severity::Bad }
+        let is_served = is_served && self.features_lacking_in_isolation().next().is_none();
+        if is_served || self.is_electing() { Grade::Warn } else { Grade::Bad }
     }
 
     /// An overview from the status only. The other responses have their default values.

@@ -7,22 +7,25 @@ use leasehold_display::{
 use leasehold_wire::v1::{self, CallerCondition, LeaseState};
 
 use crate::concerns::harm_sentence;
-use crate::{CheckoutFlows, ClusterOverview, Severity};
+use crate::{CheckoutFlows, ClusterOverview, Grade};
 
 #[derive(Clone, Debug)]
 pub struct Verdict {
-    pub severity: Severity,
+    pub grade: Grade,
     pub sentence: String,
 }
 
 impl ClusterOverview {
-    /// The severity is good only if the callers of the last minutes were served, and the next ones can be.
+    /// The grade is good only if the callers of the last minutes were served, and the next ones can be.
     pub fn verdict(&self) -> Verdict {
-        let (severity, sentence) = self.judge();
-        Verdict { severity, sentence }
+        let (grade, mut sentence) = self.judge();
+        if grade == Grade::Good && !self.incidents().is_empty() {
+            sentence += " But something needs you.";
+        }
+        Verdict { grade, sentence }
     }
 
-    fn judge(&self) -> (Severity, String) {
+    fn judge(&self) -> (Grade, String) {
         if let Some(address) = &self.leader_seen_at {
             let text = format!(
                 "This node is cut off. The cluster has a leader: ask the node at {address}."
@@ -31,7 +34,7 @@ impl ClusterOverview {
         }
         if self.is_electing() {
             return (
-                Severity::Warn,
+                Grade::Warn,
                 "The nodes are electing a leader. Calls continue meanwhile.".to_owned(),
             );
         }
@@ -47,18 +50,18 @@ impl ClusterOverview {
             } else {
                 "This node has no leader, so it stops granting licenses. Other nodes may have one."
             };
-            return (Severity::Bad, text.to_owned());
+            return (Grade::Bad, text.to_owned());
         }
         if let Some(cause) = self.why_nothing_is_granted() {
-            return (Severity::Bad, format!("New calls get no licenses: {cause}."));
+            return (Grade::Bad, format!("New calls get no licenses: {cause}."));
         }
         let callers = &self.callers;
-        let (severity, scope) = self.granting_scope();
+        let (grade, scope) = self.granting_scope();
         let sites = self.sites_out_of_service();
         match callers.condition() {
-            CallerCondition::Served => (severity, format!("Calls get licenses{scope}.{sites}")),
+            CallerCondition::Served => (grade, format!("Calls get licenses{scope}.{sites}")),
             CallerCondition::Recovered => (
-                severity.max(Severity::Warn),
+                grade.max(Grade::Warn),
                 format!("Calls get licenses{scope}.{sites} {}", self.recent_harm()),
             ),
             CallerCondition::Failing => {
@@ -71,33 +74,27 @@ impl ClusterOverview {
                     ),
                 };
                 (
-                    Severity::Bad,
+                    Grade::Bad,
                     format!("{verdict}{sites} {}", self.recent_harm()).trim_end().to_owned(),
                 )
             }
             CallerCondition::Unknown | CallerCondition::Unspecified => {
                 let unknown = to_sentence(&describe_recent_callers(callers));
                 (
-                    severity.max(Severity::Warn),
+                    grade.max(Grade::Warn),
                     format!("{unknown} Nodes can grant licenses{scope}.{sites}"),
                 )
             }
         }
     }
 
-    /// The node's own text names only the features of the sets that it grants.
     fn isolation_text(&self, service: &v1::IsolatedService) -> String {
         let text = to_sentence(&describe_isolated_service(service));
-        let lacking = self.features.iter().filter(|(name, units)| {
-            units.is_exhausted()
-                && service.obstacle.is_empty()
-                && !service.exhausted_features.contains(name)
-        });
-        match format_list(lacking.map(|(name, _)| name)).as_str() {
+        match format_list(self.features_lacking_in_isolation()).as_str() {
             "" => text,
-            features => {
-                format!("{text} It has no units of {features}, so their callers need another site.")
-            }
+            features => format!(
+                "Callers of {features} are denied, unless they reach another node that has units. {text}"
+            ),
         }
     }
 
@@ -112,7 +109,7 @@ impl ClusterOverview {
     }
 
     /// Where nodes can grant licenses now, such as ` at all 3 sites, except for cpa`.
-    fn granting_scope(&self) -> (Severity, String) {
+    fn granting_scope(&self) -> (Grade, String) {
         let sites = &self.status.sites;
         let granting_site_count =
             sites.iter().filter(|site| site.live_nodes > 0 && !site.drained).count();
@@ -127,9 +124,9 @@ impl ClusterOverview {
                 sites => Some(format!("{name} at {}", format_list(sites))),
             });
         match format_list(unavailable_features).as_str() {
-            "" if granting_site_count == sites.len() => (Severity::Good, at_sites),
-            "" => (Severity::Warn, at_sites),
-            features => (Severity::Bad, format!("{at_sites}, except for {features}")),
+            "" if granting_site_count == sites.len() => (Grade::Good, at_sites),
+            "" => (Grade::Warn, at_sites),
+            features => (Grade::Bad, format!("{at_sites}, except for {features}")),
         }
     }
 
@@ -221,44 +218,40 @@ mod tests {
     #[test]
     fn the_verdict_is_good_only_if_calls_get_licenses_everywhere() {
         type Change = fn(&mut v1::StatusResponse);
-        // A change to a healthy status, and the expected severity and end of the verdict.
-        let cases: [(Change, Severity, &str); 10] = [
-            (move_calls_to_west, Severity::Warn, "Site east is down, and its calls run at west."),
+        // A change to a healthy status, and the expected grade and end of the verdict.
+        let cases: [(Change, Grade, &str); 10] = [
+            (move_calls_to_west, Grade::Warn, "Site east is down, and its calls run at west."),
             (
                 |status| (status.cluster_wide, status.pools[0].lent) = (true, 5),
-                Severity::Bad,
+                Grade::Bad,
                 "except for cpa.",
             ),
-            (exhaust_west_set, Severity::Bad, "except for cpa at west."),
-            (|_| {}, Severity::Good, "at all 2 sites."),
-            (
-                |status| status.sites[0].live_nodes = 0,
-                Severity::Warn,
-                "licenses. Site east is down.",
-            ),
-            (|status| status.sites[0].drained = true, Severity::Warn, "Site east is drained."),
+            (exhaust_west_set, Grade::Bad, "except for cpa at west."),
+            (|_| {}, Grade::Good, "at all 2 sites."),
+            (|status| status.sites[0].live_nodes = 0, Grade::Warn, "licenses. Site east is down."),
+            (|status| status.sites[0].drained = true, Grade::Warn, "Site east is drained."),
             (
                 |status| (status.pools[0].in_use, status.pools[0].frozen) = (3, 2),
-                Severity::Bad,
+                Grade::Bad,
                 "except for cpa.",
             ),
             (
                 |status| status.pools[0].withheld_reason = 1,
-                Severity::Bad,
+                Grade::Bad,
                 "no license set is in force.",
             ),
             (
                 |status| status.nodes[0].lease = LeaseState::Fenced.into(),
-                Severity::Bad,
+                Grade::Bad,
                 "all nodes are down or fenced.",
             ),
-            (|status| status.entitlement_serial = 0, Severity::Bad, "no entitlement is installed."),
+            (|status| status.entitlement_serial = 0, Grade::Bad, "no entitlement is installed."),
         ];
-        for (change, severity, expected_end) in cases {
+        for (change, grade, expected_end) in cases {
             let mut status = healthy_status();
             change(&mut status);
             let health = ClusterOverview::from_status(status).judge();
-            assert!(health.0 == severity && health.1.ends_with(expected_end), "{health:?}");
+            assert!(health.0 == grade && health.1.ends_with(expected_end), "{health:?}");
         }
         let mut lapsed = ClusterOverview::from_status(healthy_status());
         lapsed.cloud.contact = v1::ContactState::Lapsed.into();
@@ -266,10 +259,7 @@ mod tests {
             leaderless: Some(Default::default()),
             ..ClusterOverview::from_status(healthy_status())
         };
-        assert_eq!(
-            [lapsed, leaderless].map(|overview| overview.verdict().severity),
-            [Severity::Bad; 2]
-        );
+        assert_eq!([lapsed, leaderless].map(|overview| overview.verdict().grade), [Grade::Bad; 2]);
     }
 
     #[test]
@@ -280,11 +270,11 @@ mod tests {
             count: 3,
             ..Default::default()
         }];
-        for (condition, without_service_for_s, severity, expected) in [
-            (CallerCondition::Failing, None, Severity::Bad, "(NOT_ENTITLED)"),
-            (CallerCondition::Failing, Some(7), Severity::Bad, "to grant a license for 7s"),
-            (CallerCondition::Recovered, None, Severity::Warn, "(client ivr-2)"),
-            (CallerCondition::Unknown, None, Severity::Warn, "can't tell"),
+        for (condition, without_service_for_s, grade, expected) in [
+            (CallerCondition::Failing, None, Grade::Bad, "(NOT_ENTITLED)"),
+            (CallerCondition::Failing, Some(7), Grade::Bad, "to grant a license for 7s"),
+            (CallerCondition::Recovered, None, Grade::Warn, "(client ivr-2)"),
+            (CallerCondition::Unknown, None, Grade::Warn, "can't tell"),
         ] {
             let mut overview = ClusterOverview::from_status(healthy_status());
             overview.callers = v1::CallerStatus {
@@ -294,7 +284,7 @@ mod tests {
                 ..Default::default()
             };
             let health = overview.judge();
-            assert!(health.0 == severity && health.1.contains(expected), "{health:?}");
+            assert!(health.0 == grade && health.1.contains(expected), "{health:?}");
         }
     }
 }

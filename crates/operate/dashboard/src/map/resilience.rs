@@ -54,7 +54,7 @@ pub(super) fn assess(overview: &ClusterOverview) -> Resilience {
     let sites = overview.status.sites.iter().map(|site| &site.name);
     let vital_sites = format_list(sites.filter(|site| spare_without(Some(site)).is_none()));
     let site_loss = match vital_sites.as_str() {
-        "" => "Any one site may fail.".to_owned(),
+        "" => "It survives the loss of any one site.".to_owned(),
         sites => format!("It can't lose all of {sites}."),
     };
     Resilience {
@@ -95,12 +95,12 @@ mod tests {
         for (nodes, verdict, detail) in [
             ("a", "single node", "1 of 1 voting node up, 1 needed."),
             ("a b", "no more", "2 needed."),
-            ("a b c", "1 more", "Any one site may fail."),
+            ("a b c", "1 more", "It survives the loss of any one site."),
             ("a a b", "1 more", "can't lose all of a."),
             ("a b c!", "no more", "2 of 3 voting nodes up, 2 needed."),
-            ("a a b b c", "2 more", "Any one site may fail."),
+            ("a a b b c", "2 more", "It survives the loss of any one site."),
             ("a a b b c!", "1 more", "can't lose all of a, b."),
-            ("a b c#", "1 more", "Any one site may fail."),
+            ("a b c#", "1 more", "It survives the loss of any one site."),
             ("a b# c#", "no more", "3 of 3 voting nodes up, 2 needed."),
         ] {
             let found = assess(&cluster(nodes));

@@ -7,7 +7,7 @@ use leasehold_display::{
     describe_expectation, describe_last_answer, describe_obstacle, format_list, is_intended_denial,
     is_lost_call, reason_name, to_sentence,
 };
-use leasehold_pages::{Block, Cell, Concern, FormField, Input, Page, Section, Table, Tone};
+use leasehold_pages::{Block, Cell, ConcernView, FormField, Input, Page, Section, Table, Tone};
 use leasehold_wire::v1::{self, DeniedCaller};
 use tonic::Status;
 
@@ -99,24 +99,24 @@ async fn explain_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
 }
 
 /// The result of the dry run at one site. Its `node_id` is 0 if no node of the site has answered.
-fn site_verdict(dry_run: &v1::SiteOutlook) -> Concern {
+fn site_verdict(dry_run: &v1::SiteOutlook) -> ConcernView {
     let site = &dry_run.site;
     if dry_run.node_id == 0 {
-        return Concern::new(
+        return ConcernView::new(
             Tone::Warn,
             format!("At {site}, no node answers."),
             "Its engines ask other sites.",
         );
     }
     if dry_run.granted {
-        return Concern::new(
+        return ConcernView::new(
             Tone::Good,
             format!("At {site}, the checkout is granted."),
             to_sentence(&dry_run.rejection),
         );
     }
     if dry_run.reason() == v1::Reason::Unspecified && !dry_run.rejection.is_empty() {
-        return Concern::new(
+        return ConcernView::new(
             Tone::Bad,
             format!("At {site}, {}.", dry_run.rejection),
             "Give them a new one.",
@@ -125,7 +125,7 @@ fn site_verdict(dry_run: &v1::SiteOutlook) -> Concern {
     let name = reason_name(dry_run.reason());
     let meaning = describe_dry_run_denial(dry_run);
     let expected = describe_expectation(dry_run).map(|text| to_sentence(&text)).unwrap_or_default();
-    Concern::new(
+    ConcernView::new(
         Tone::Bad,
         format!("At {site}, the checkout is denied as {name}: {meaning}."),
         expected,

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 
 use leasehold_display::describe_caller_window;
 use leasehold_health::{ClusterOverview, Subject, outage_concerns};
-use leasehold_pages::incident::{Incident, Incidents};
+use leasehold_pages::incident::{IncidentView, Incidents};
 use leasehold_pages::{Block, Button, Cell, Page, Section, Table};
 use leasehold_wire::v1::{self, HistoryDetail};
 use tonic::Status;
@@ -58,7 +58,7 @@ async fn incident_blocks(context: &PageContext) -> Vec<Block> {
 }
 
 /// Sites get theirs first, because a failed site often explains the other incidents.
-async fn add_timelines(context: &PageContext, found: &mut [(Subject, Incident)]) {
+async fn add_timelines(context: &PageContext, found: &mut [(Subject, IncidentView)]) {
     let mut chosen: Vec<_> = found.iter_mut().filter(|(it, _)| *it != Subject::Other).collect();
     if chosen.is_empty() {
         return;

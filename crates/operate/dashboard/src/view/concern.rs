@@ -1,31 +1,31 @@
 //! Shows the results of the health rules, with a button for each next step.
 
-use leasehold_health::{self as health, NextStep, Severity};
-use leasehold_pages::incident::Incident;
-use leasehold_pages::{Button, Concern, Tone, build_url};
+use leasehold_health::{self as health, Grade, NextStep};
+use leasehold_pages::incident::IncidentView;
+use leasehold_pages::{Button, ConcernView, Tone, build_url};
 
 use crate::changes::OperatorAction;
 use crate::pages::{PageContext, feature_url, node_url};
 
-pub(crate) fn tone(severity: Severity) -> Tone {
-    match severity {
-        Severity::Good => Tone::Good,
-        Severity::Warn => Tone::Warn,
-        Severity::Bad => Tone::Bad,
+pub(crate) fn tone(grade: Grade) -> Tone {
+    match grade {
+        Grade::Good => Tone::Good,
+        Grade::Warn => Tone::Warn,
+        Grade::Bad => Tone::Bad,
     }
 }
 
-pub(crate) fn incident_card(context: &PageContext, incident: health::Incident) -> Incident {
-    Incident {
+pub(crate) fn incident_card(context: &PageContext, incident: health::Incident) -> IncidentView {
+    IncidentView {
         details: incident.details.into_iter().map(|detail| concern(context, detail)).collect(),
         omitted_details: incident.omitted_details,
         ..concern(context, incident.cause).into()
     }
 }
 
-pub(crate) fn concern(context: &PageContext, concern: health::Concern) -> Concern {
+pub(crate) fn concern(context: &PageContext, concern: health::Concern) -> ConcernView {
     let buttons = concern.steps.into_iter().map(|step| button(context, step));
-    Concern::new(tone(concern.severity), concern.what, concern.advice).with_buttons(buttons)
+    ConcernView::new(tone(concern.grade), concern.what, concern.advice).with_buttons(buttons)
 }
 
 fn button(context: &PageContext, step: NextStep) -> Button {

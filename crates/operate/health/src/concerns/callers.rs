@@ -10,7 +10,7 @@ use leasehold_display::{
 };
 use leasehold_wire::v1::{self, CallerCondition};
 
-use crate::{ClusterOverview, Concern, NextStep, Severity, Subject};
+use crate::{ClusterOverview, Concern, Grade, NextStep, Subject};
 
 /// The limit for causes of lost calls, for causes of denials, and for outages. More would hide the
 /// concerns about nodes, which often explain them.
@@ -24,15 +24,15 @@ pub(crate) fn recent_concerns(overview: &ClusterOverview) -> Vec<(Subject, Conce
     }
     let callers = &overview.callers;
     let mut concerns: Vec<(Subject, Concern)> = Vec::new();
-    let severity = match callers.condition() {
-        CallerCondition::Failing => Severity::Bad,
-        CallerCondition::Served | CallerCondition::Recovered => Severity::Warn,
+    let grade = match callers.condition() {
+        CallerCondition::Failing => Grade::Bad,
+        CallerCondition::Served | CallerCondition::Recovered => Grade::Warn,
         // Old counts say nothing about the last minutes.
         CallerCondition::Unknown | CallerCondition::Unspecified => {
             let advice = "The leader collects these counts. If this lasts, check that there is a \
                           leader, and that it runs this node's version.";
             let what = to_sentence(&describe_recent_callers(callers));
-            return vec![(Subject::Service, Concern::new(Severity::Warn, what, advice))];
+            return vec![(Subject::Service, Concern::new(Grade::Warn, what, advice))];
         }
     };
     let is_worst_lost = callers.harmed.first().is_some_and(|worst| worst.has_lost_license);
@@ -47,20 +47,20 @@ pub(crate) fn recent_concerns(overview: &ClusterOverview) -> Vec<(Subject, Conce
         for group in groups.by_ref().take(MAX_SHOWN) {
             let last_at = overview.format_time(group.last_unix_s.saturating_mul(1_000));
             let what = format!("{} Last counted at {last_at}.", harm_sentence(callers, group));
-            let concern = Concern::new(severity, what, harmed_calls_advice(group));
+            let concern = Concern::new(grade, what, harmed_calls_advice(group));
             concerns.push((harm_subject(group), concern.with_steps([step.clone()])));
         }
         if groups.next().is_some() {
             let what = format!("{label} have more causes than these {MAX_SHOWN}.");
             // This joins the last group's card, if that is about a feature.
             let subject = concerns.last().map_or(Subject::Other, |(subject, _)| subject.clone());
-            concerns.push((subject, Concern::new(severity, what, "").with_steps([step.clone()])));
+            concerns.push((subject, Concern::new(grade, what, "").with_steps([step.clone()])));
         }
     }
     if let Some(for_s) = callers.without_service_for_s {
         let what = to_sentence(&describe_present_outage(for_s));
         let advice = "Check the nodes, drained sites, the contract and the vendor contact.";
-        concerns.push((Subject::Service, Concern::new(Severity::Bad, what, advice)));
+        concerns.push((Subject::Service, Concern::new(Grade::Bad, what, advice)));
     }
     concerns.extend(expiry_concern(callers).map(|concern| (Subject::Other, concern)));
     concerns
@@ -68,16 +68,16 @@ pub(crate) fn recent_concerns(overview: &ClusterOverview) -> Vec<(Subject, Conce
 
 /// The nodes can't tell whether the engines of expired checkouts still have callers.
 fn expiry_concern(callers: &v1::CallerStatus) -> Option<Concern> {
-    let (severity, what) = if callers.engines_silent_for_s.is_some() {
-        (Severity::Bad, describe_lockout(callers)?)
+    let (grade, what) = if callers.engines_silent_for_s.is_some() {
+        (Grade::Bad, describe_lockout(callers)?)
     } else if callers.abandoned > callers.lost_license.unwrap_or_default().count {
         let checkouts = format_count(callers.abandoned, "checkout");
         let window = describe_caller_window(callers);
-        (Severity::Warn, format!("{window}, {checkouts} expired without a check-in"))
+        (Grade::Warn, format!("{window}, {checkouts} expired without a check-in"))
     } else {
         return None;
     };
-    let concern = Concern::new(severity, to_sentence(&what), SILENT_ENGINES_ADVICE);
+    let concern = Concern::new(grade, to_sentence(&what), SILENT_ENGINES_ADVICE);
     Some(concern.with_steps([NextStep::SeeDenials]))
 }
 
@@ -103,7 +103,7 @@ pub fn outage_concerns(overview: &ClusterOverview) -> Vec<Concern> {
     let concern = |what: String, up_to| {
         let advice = "Find the cause in the events. An outage stays here until an operator \
                       acknowledges it.";
-        Concern::new(Severity::Warn, what, advice).with_steps([
+        Concern::new(Grade::Warn, what, advice).with_steps([
             NextStep::AcknowledgeOutages { up_to },
             NextStep::SeeEvents,
             NextStep::SeeUsage,
@@ -147,7 +147,7 @@ mod tests {
             ..Default::default()
         };
         let (_, concerns): (Vec<_>, Vec<_>) = recent_concerns(&overview).into_iter().unzip();
-        assert!(concerns.iter().all(|concern| concern.severity == Severity::Bad));
+        assert!(concerns.iter().all(|concern| concern.grade == Grade::Bad));
         assert!(concerns[0].what.contains("2 running calls lost their licenses"));
         let [more, denied, outage] = &concerns[MAX_SHOWN..] else { panic!("{concerns:?}") };
         assert!(more.what.contains("more causes"));

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use leasehold_display::{EXHAUSTED_ADVICE, format_list};
 use leasehold_wire::v1;
 
-use crate::{ClusterOverview, Concern, FeatureAvailability, NextStep, Severity, Subject};
+use crate::{ClusterOverview, Concern, FeatureAvailability, Grade, NextStep, Subject};
 
 /// At or above this utilization, a feature is about to run out.
 const HIGH_UTILIZATION_PER_MILLE: u64 = 900;
@@ -59,9 +59,9 @@ fn feature_concern(
         let mut standby =
             pools.filter(|pool| pool.feature == name && pool.state() == v1::SetState::Standby);
         let activate = standby.next().map(|pool| NextStep::ActivateSet(pool.set.clone()));
-        Concern::new(Severity::Bad, what, EXHAUSTED_ADVICE).with_steps(activate)
+        Concern::new(Grade::Bad, what, EXHAUSTED_ADVICE).with_steps(activate)
     } else {
         let what = format!("Only {free} of {entitled} units of {name} are free.");
-        Concern::new(Severity::Warn, what, "Compare this with its usual peak.")
+        Concern::new(Grade::Warn, what, "Compare this with its usual peak.")
     }
 }

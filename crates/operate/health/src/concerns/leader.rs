@@ -1,9 +1,9 @@
 //! The concern of a node that has no leader.
 
-use leasehold_display::format_list;
+use leasehold_display::{format_list, to_sentence};
 use leasehold_wire::v1;
 
-use crate::{ClusterOverview, Concern, NextStep, Severity};
+use crate::{ClusterOverview, Concern, Grade, NextStep};
 
 pub(super) fn no_leader_concern(
     overview: &ClusterOverview,
@@ -23,18 +23,21 @@ pub(super) fn no_leader_concern(
     if overview.is_electing() {
         let advice =
             "That is enough, so an election is in progress. If it lasts, run the diagnostics.";
-        return Concern::new(Severity::Warn, what, advice).with_steps([NextStep::RunDiagnostics]);
+        return Concern::new(Grade::Warn, what, advice).with_steps([NextStep::RunDiagnostics]);
     }
     if overview.leader_seen_at.is_some() {
         let advice = "Repair the network between the nodes. The cluster needs no recovery.";
         let concern = Concern::new(overview.leaderless_severity(), what, advice);
         return concern.with_steps([NextStep::RunDiagnostics]);
     }
-    let mut advice = no_leader_advice(&silent_voters(false), &silent_voters(true));
+    let own_name = overview.node_name(overview.status.answering_node);
+    let mut advice = no_leader_advice(&own_name, &silent_voters(false), &silent_voters(true));
     if answering < quorum as usize {
-        let lost =
-            leaderless.voters.iter().filter(|voter| !voter.answers).map(|voter| voter.node_id);
-        advice += &format!(" {}.", leasehold_display::recovery_advice(&lost.collect::<Vec<_>>()));
+        let lost = leaderless.voters.iter().filter(|voter| !voter.answers);
+        let ids = lost.map(|voter| voter.node_id.to_string()).collect::<Vec<_>>().join(",");
+        advice += &format!(
+            " Only after a loss for good, `leasehold recover --lost {ids} --dry-run` shows how to continue without these node ids."
+        );
     }
     Concern::new(overview.leaderless_severity(), what, advice)
         .with_steps([NextStep::RunDiagnostics])
@@ -42,25 +45,19 @@ pub(super) fn no_leader_concern(
 
 /// What to do about the voters that don't answer. An operator took the `fenced` ones out of service
 /// on purpose, so the advice is to start only the `others`.
-fn no_leader_advice(others: &str, fenced: &str) -> String {
-    const CUT_OFF: &str = "If they run, this node is cut off: run the diagnostics, and repair the \
-                           network. Don't restart this node.";
-    match (others, fenced) {
-        ("", "") => {
-            "All nodes answer, so an election is in progress. If it lasts, run the diagnostics."
-                .to_owned()
-        }
-        (others, "") if !others.contains(',') => format!(
-            "No answer from {others}. Start that node. If it runs, the network is cut: run the diagnostics, and repair it. Don't restart this node."
-        ),
-        (others, "") => format!("No answer from {others}. Start these nodes. {CUT_OFF}"),
-        ("", fenced) => format!(
-            "No answer from {fenced}. These nodes are fenced, and vote again when they are repaired. {CUT_OFF}"
-        ),
-        (others, fenced) => format!(
-            "No answer from {others}. Start these nodes. {CUT_OFF} Fenced, and also without an answer: {fenced}."
-        ),
+fn no_leader_advice(own_name: &str, others: &str, fenced: &str) -> String {
+    if others.is_empty() && fenced.is_empty() {
+        return "All nodes answer, so an election is in progress. If it lasts, run the diagnostics.".to_owned();
     }
+    let start = if others.is_empty() { String::new() } else { format!("Start {others}, or else ") };
+    let repair = to_sentence(&format!("{start}run the diagnostics, and repair the network"));
+    let fenced = match fenced {
+        "" => String::new(),
+        fenced => format!(
+            " No answer either from {fenced}: a fenced node votes again when it is repaired."
+        ),
+    };
+    format!("{repair} A restart of {own_name} doesn't help, and interrupts its calls.{fenced}")
 }
 
 #[cfg(test)]
@@ -69,6 +66,6 @@ mod tests {
 
     #[test]
     fn the_advice_never_is_to_start_a_fenced_node() {
-        assert!(!no_leader_advice("", "n1").contains("Start"));
+        assert!(!no_leader_advice("n2", "", "n1").contains("Start"));
     }
 }

@@ -21,7 +21,7 @@ pub(crate) use sites::mentioned_backup_sets;
 use sites::site_concerns;
 
 use crate::incidents::warning_subject;
-use crate::{ClusterOverview, Concern, NextStep, Severity, Subject};
+use crate::{ClusterOverview, Concern, Grade, NextStep, Subject};
 
 /// Returns all concerns except ended outages. The first one of each subject names the incident.
 pub(crate) fn collect_all(overview: &ClusterOverview) -> Vec<(Subject, Concern)> {
@@ -31,7 +31,7 @@ pub(crate) fn collect_all(overview: &ClusterOverview) -> Vec<(Subject, Concern)>
         let what = "A cluster counts this node as a member, but its data directory is empty.";
         let advice = "Start the node with its data. If that is lost, remove the node from the \
                       cluster, and let this machine join under a new id.";
-        return vec![(Subject::Other, Concern::new(Severity::Bad, what, advice))];
+        return vec![(Subject::Other, Concern::new(Grade::Bad, what, advice))];
     }
     if overview.status.standing() != v1::Standing::Member {
         let advice = match overview.status.waiting_for.as_str() {
@@ -39,15 +39,14 @@ pub(crate) fn collect_all(overview: &ClusterOverview) -> Vec<(Subject, Concern)>
                 .to_owned(),
             reason => format!("It waits: {}.", overview.name_nodes(reason)),
         };
-        let concern = Concern::new(Severity::Bad, "This node belongs to no cluster.", advice);
+        let concern = Concern::new(Grade::Bad, "This node belongs to no cluster.", advice);
         return vec![(Subject::Other, concern)];
     }
     let by_itself = |concern| (Subject::Other, concern);
     // Current harm to callers comes first, unless a failed site or a missing leader may explain it.
-    let (mut concerns, effects): (Vec<_>, Vec<_>) =
-        callers::recent_concerns(overview).into_iter().partition(|(subject, concern)| {
-            *subject == Subject::Other && concern.severity == Severity::Bad
-        });
+    let (mut concerns, effects): (Vec<_>, Vec<_>) = callers::recent_concerns(overview)
+        .into_iter()
+        .partition(|(subject, concern)| *subject == Subject::Other && concern.grade == Grade::Bad);
     // Without a leader, this node knows nothing new about the others.
     if let Some(leaderless) = &overview.leaderless {
         concerns.push((Subject::Service, no_leader_concern(overview, leaderless)));
@@ -65,7 +64,7 @@ pub(crate) fn collect_all(overview: &ClusterOverview) -> Vec<(Subject, Concern)>
     // The entitlement is the vendor's signed list of licenses. Its serial is 0 if there is none.
     if overview.status.entitlement_serial == 0 {
         let advice = "Install the file from your vendor, or run `leasehold cloud enroll`.";
-        let concern = Concern::new(Severity::Bad, "No entitlement is installed.", advice);
+        let concern = Concern::new(Grade::Bad, "No entitlement is installed.", advice);
         concerns.push((Subject::Service, concern.with_steps([NextStep::SeeVendor])));
     }
     concerns.extend(effects);
@@ -100,17 +99,17 @@ fn vendor_unreachable_concern(overview: &ClusterOverview) -> Option<Concern> {
         "{outlook}Run the diagnostics: they name the step that fails. After the repair, send a report."
     );
     let steps = [NextStep::RunDiagnostics, NextStep::SendReport, NextStep::SeeVendor];
-    Some(Concern::new(Severity::Warn, to_sentence(&what), advice).with_steps(steps))
+    Some(Concern::new(Grade::Warn, to_sentence(&what), advice).with_steps(steps))
 }
 
 /// Turns a warning of the node into a concern.
 fn status_warning_concern(overview: &ClusterOverview, warning: &v1::StatusWarning) -> Concern {
-    let severity = match warning.severity() {
-        WarningSeverity::Critical => Severity::Bad,
-        WarningSeverity::Warning | WarningSeverity::Unspecified => Severity::Warn,
+    let grade = match warning.severity() {
+        WarningSeverity::Critical => Grade::Bad,
+        WarningSeverity::Warning | WarningSeverity::Unspecified => Grade::Warn,
     };
     let text = overview.name_nodes(&warning.text);
-    let ends_soon = severity == Severity::Warn
+    let ends_soon = grade == Grade::Warn
         && matches!(warning.kind(), WarningKind::Contract | WarningKind::Maintenance);
     let (what, advice) = match text.rsplit_once(". ") {
         _ if ends_soon => (text.as_str(), "Order a renewal from the vendor before that day"),
@@ -120,7 +119,7 @@ fn status_warning_concern(overview: &ClusterOverview, warning: &v1::StatusWarnin
         }
         Some(_) | None => (text.as_str(), ""),
     };
-    Concern::new(severity, to_sentence(what), to_sentence(advice))
+    Concern::new(grade, to_sentence(what), to_sentence(advice))
         .with_steps(warning_step(overview, warning))
 }
 
@@ -194,20 +193,20 @@ pub(crate) mod tests {
     fn the_text_of_a_warning_chooses_neither_its_step_nor_its_severity() {
         let overview = overview(&[LeaseState::Live; 2]);
         for (kind, node_id, severity, step, expected) in [
-            (WarningKind::Clock, 2, WarningSeverity::Warning, NextStep::SeeNode(2), Severity::Warn),
+            (WarningKind::Clock, 2, WarningSeverity::Warning, NextStep::SeeNode(2), Grade::Warn),
             (
                 WarningKind::Certificate,
                 1,
                 WarningSeverity::Critical,
                 NextStep::SeeCertificates,
-                Severity::Bad,
+                Grade::Bad,
             ),
             (
                 WarningKind::Certificate,
                 2,
                 WarningSeverity::Warning,
                 NextStep::SeeNode(2),
-                Severity::Warn,
+                Grade::Warn,
             ),
         ] {
             let text = "ENDED: the vendor's contract has expired, set it right".to_owned();
@@ -219,7 +218,7 @@ pub(crate) mod tests {
                 ..Default::default()
             };
             let concern = status_warning_concern(&overview, &warning);
-            assert_eq!((concern.steps, concern.severity), (vec![step], expected));
+            assert_eq!((concern.steps, concern.grade), (vec![step], expected));
         }
     }
 }

@@ -6,7 +6,7 @@
 use leasehold_display::{format_count, format_rough_duration, format_us_as_ms};
 use leasehold_wire::v1::{self, LeaseState};
 
-use crate::{ClusterOverview, Concern, NextStep, Severity};
+use crate::{ClusterOverview, Concern, Grade, NextStep};
 
 /// A disk sync that takes this long is slow. A commit waits for the disk, and heartbeats wait for
 /// commits, so heartbeats begin to be late.
@@ -31,7 +31,7 @@ pub(super) fn process_concerns(node: &v1::NodeStatus) -> Vec<Concern> {
                       move this node's data directory to a faster disk.";
         let is_leader = node.role() == v1::NodeRole::Leader;
         let step_down = is_leader.then_some(NextStep::StepDown { node: node.node_id });
-        concerns.push(Concern::new(Severity::Warn, what, advice).with_steps(step_down));
+        concerns.push(Concern::new(Grade::Warn, what, advice).with_steps(step_down));
     }
     if let Some(most_frequent) = node.rejected_engines.iter().max_by_key(|rejected| rejected.times)
     {
@@ -40,7 +40,7 @@ pub(super) fn process_concerns(node: &v1::NodeStatus) -> Vec<Concern> {
         let what =
             format!("{} has rejected {connections} of engines from {address}: {why}.", node.name);
         concerns.push(
-            Concern::new(Severity::Warn, what, rejection_advice(most_frequent))
+            Concern::new(Grade::Warn, what, rejection_advice(most_frequent))
                 .with_steps([NextStep::SeeRejectedConnections]),
         );
     }
@@ -60,7 +60,7 @@ fn stranded_concern(node: &v1::NodeStatus) -> Concern {
         "{repair}. If its data directory will never run again, `leasehold node fence {} --gone` frees the units.",
         node.node_id
     );
-    Concern::new(Severity::Warn, what, advice).with_steps([step])
+    Concern::new(Grade::Warn, what, advice).with_steps([step])
 }
 
 pub(super) fn lease_concern(overview: &ClusterOverview, node: &v1::NodeStatus) -> Option<Concern> {
@@ -106,7 +106,7 @@ pub(super) fn lease_concern(overview: &ClusterOverview, node: &v1::NodeStatus) -
     };
     let is_fenced = node.lease() == LeaseState::Fenced;
     Some(
-        Concern::new(Severity::Warn, what, advice)
+        Concern::new(Grade::Warn, what, advice)
             .with_steps(action)
             .with_steps((!is_fenced).then_some(NextStep::RunDiagnostics)),
     )

@@ -4,7 +4,7 @@ use leasehold_display::{format_list, format_rough_duration};
 use leasehold_wire::v1::{self, LeaseState};
 
 use super::nodes::{SILENT_NODE_ADVICE, lease_concern};
-use crate::{ClusterOverview, Concern, NextStep, Severity, covers_site};
+use crate::{ClusterOverview, Concern, Grade, NextStep, covers_site};
 
 /// How many backup sets the advice for a failed site mentions.
 const MAX_BACKUP_SETS_MENTIONED: usize = 3;
@@ -32,7 +32,7 @@ pub(super) fn site_concerns(overview: &ClusterOverview, site: &str) -> Vec<Conce
     }
     if !omitted.is_empty() {
         let names = format_list(omitted.iter().map(|(node, _)| &node.name));
-        let concern = Concern::new(Severity::Warn, format!("Also out of service: {names}."), "");
+        let concern = Concern::new(Grade::Warn, format!("Also out of service: {names}."), "");
         concerns.push(concern.with_steps([NextStep::SeeNodes]));
     }
     concerns.extend(record.and_then(|record| site_back_concern(overview, record)));
@@ -45,7 +45,7 @@ fn site_back_concern(overview: &ClusterOverview, site: &v1::SiteRecord) -> Optio
     let mut causes = overview.failover.sets.iter().flat_map(|set| &set.causes);
     causes.any(|cause| cause.site == site.name).then(|| {
         let advice = format!("If it stays healthy, its outage ends in {ends_in}.");
-        Concern::new(Severity::Warn, format!("Site {} is back.", site.name), advice)
+        Concern::new(Grade::Warn, format!("Site {} is back.", site.name), advice)
     })
 }
 
@@ -101,9 +101,12 @@ fn site_down_concern(overview: &ClusterOverview, site: &v1::SiteRecord) -> Optio
             steps.push(NextStep::ActivateSet(name.clone()));
         }
     }
-    let what =
-        format!("Site {} has been down for {}.", site.name, format_rough_duration(outage.for_ms));
-    Some(Concern::new(Severity::Bad, what, advice).with_steps(steps))
+    // The outage begins only when the leases have ended, which is some seconds after the failure.
+    let nodes = overview.nodes().filter(|node| node.site == site.name);
+    let silent_ms = nodes.filter_map(|node| node.last_beat_ms_ago).min().unwrap_or(0);
+    let down_for = format_rough_duration(outage.for_ms.max(silent_ms));
+    let what = format!("Site {} has been down for {down_for}.", site.name);
+    Some(Concern::new(Grade::Bad, what, advice).with_steps(steps))
 }
 
 #[cfg(test)]

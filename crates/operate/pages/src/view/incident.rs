@@ -2,19 +2,19 @@
 
 use askama::Template;
 
-use super::{Concern, Prose, Tone};
+use super::{ConcernView, Prose, Tone};
 
 #[derive(Debug, Template)]
 #[template(path = "incidents.html")]
 pub struct Incidents {
-    pub cards: Vec<Incident>,
+    pub cards: Vec<IncidentView>,
 }
 
 #[derive(Debug)]
-pub struct Incident {
+pub struct IncidentView {
     /// Has the tone and the buttons of the whole card.
-    pub cause: Concern,
-    pub details: Vec<Concern>,
+    pub cause: ConcernView,
+    pub details: Vec<ConcernView>,
     pub omitted_details: usize,
     /// The oldest step first.
     pub timeline: Vec<Step>,
@@ -32,8 +32,8 @@ pub struct Step {
     pub text: String,
 }
 
-impl From<Concern> for Incident {
-    fn from(cause: Concern) -> Self {
+impl From<ConcernView> for IncidentView {
+    fn from(cause: ConcernView) -> Self {
         Self { cause, details: Vec::new(), omitted_details: 0, timeline: Vec::new() }
     }
 }

@@ -43,7 +43,7 @@ pub enum Block {
     Text(String),
     /// A footnote to the block above it.
     Note(String),
-    Concerns(Vec<Concern>),
+    Concerns(Vec<ConcernView>),
     Incidents(incident::Incidents),
     Map(map::ClusterMap),
     /// Names and their values.
@@ -72,7 +72,7 @@ pub enum Block {
 
 /// Something that the user should know, and what to do about it.
 #[derive(Clone, Debug)]
-pub struct Concern {
+pub struct ConcernView {
     pub tone: Tone,
     pub what: String,
     pub advice: String,
@@ -282,7 +282,7 @@ impl Page {
 
     /// A page that says only what went wrong.
     pub fn failure(title: &str, what: &str, advice: &str) -> Self {
-        let concern = Concern::new(Tone::Bad, what, advice);
+        let concern = ConcernView::new(Tone::Bad, what, advice);
         Self::new(title, [Section::new("What happened", [Block::Concerns(vec![concern])])])
     }
 }
@@ -324,7 +324,7 @@ impl Block {
     }
 
     pub fn notice(tone: Tone, what: impl Into<String>) -> Self {
-        Self::Concerns(vec![Concern::new(tone, what, "")])
+        Self::Concerns(vec![ConcernView::new(tone, what, "")])
     }
 
     pub fn download(label: &'static str, file_name: String, content: &[u8]) -> Self {
@@ -332,7 +332,7 @@ impl Block {
     }
 }
 
-impl Concern {
+impl ConcernView {
     pub fn new(tone: Tone, what: impl Into<String>, advice: impl Into<String>) -> Self {
         Self { tone, what: what.into(), advice: advice.into(), buttons: Vec::new() }
     }

@@ -58,6 +58,7 @@ mod timespan;
 mod usage;
 mod usage_months;
 mod usage_sets;
+mod what_if;
 mod who;
 
 use std::process::ExitCode;

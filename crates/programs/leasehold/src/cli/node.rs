@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use super::admin::{AdminOptions, BOOTSTRAP_TIMEOUT};
 use super::print::print_notice;
-use super::{AdminTarget, Failure, Output, failover, status};
+use super::{AdminTarget, Failure, Output, status, what_if};
 
 /// A removal waits up to 30 s for a copy of the history of use, and then takes as long as any change.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(45);
@@ -294,7 +294,7 @@ pub(super) fn find_node_id(name: &str, nodes: &[v1::NodeStatus]) -> Result<u64, 
 /// removed, or is fenced and keeps its vote. The command proceeds in any case.
 async fn warn_of_loss(target: &AdminTarget, node_id: u64, departure: v1::Departure) {
     let request = v1::WhatIfRequest { site: String::new(), node_id, departure: departure.into() };
-    failover::warn_of_loss(target, request).await;
+    what_if::warn_of_loss(target, request).await;
 }
 
 fn print_change(output: Output, node: u64, change: &'static str) -> Result<(), Failure> {

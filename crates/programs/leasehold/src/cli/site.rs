@@ -9,8 +9,9 @@ use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
-use super::failover::{self, DryRunOutput};
+use super::failover::DryRunOutput;
 use super::print::print_notice;
+use super::what_if::warn_of_loss;
 use super::{AdminTarget, Failure, Output, status, timespan};
 
 #[derive(Debug, Subcommand)]
@@ -73,7 +74,7 @@ pub(super) async fn run(command: SiteCommand, output: Output) -> Result<(), Fail
             let for_ms = for_ms.unwrap_or(0);
             // Operators drain a site in order to stop it, so warn of what stopping it would cost.
             let what_if = v1::WhatIfRequest { site: site.clone(), ..v1::WhatIfRequest::default() };
-            failover::warn_of_loss(&target, what_if).await;
+            warn_of_loss(&target, what_if).await;
             let request = v1::DrainSiteRequest { site: site.clone(), for_ms, reason, dry_run };
             let response = target.call(target.failover().drain_site(request)).await?;
             if dry_run {

@@ -9,7 +9,7 @@ use leasehold_wire::v1;
 
 use super::leaderless::LeaderCheck;
 use super::print::to_pretty_json;
-use super::{CliArguments, CliCommand, failover, status};
+use super::{CliArguments, CliCommand, failover, status, what_if};
 
 fn parse(line: &str) -> Result<CliArguments, String> {
     let arguments = std::iter::once("leasehold").chain(line.split_whitespace());
@@ -399,7 +399,7 @@ fn without_a_leader_a_site_whose_nodes_do_not_answer_is_down() {
 }
 
 /// What would be left without site east, where 38 units are in use.
-fn example_what_if(votes_left: u32, warnings: &[&str]) -> failover::WhatIfOutput {
+fn example_what_if(votes_left: u32, warnings: &[&str]) -> what_if::WhatIfOutput {
     let has_quorum = votes_left >= 2;
     let loss = |feature: &str, running, backup, uncovered| v1::Loss {
         feature: feature.to_owned(),
@@ -421,7 +421,7 @@ fn example_what_if(votes_left: u32, warnings: &[&str]) -> failover::WhatIfOutput
         ..v1::WhatIfResponse::default()
     };
     let request = v1::WhatIfRequest { site: "east".to_owned(), ..v1::WhatIfRequest::default() };
-    failover::WhatIfOutput::from_response(request, response)
+    what_if::WhatIfOutput::from_response(request, response)
 }
 
 #[test]

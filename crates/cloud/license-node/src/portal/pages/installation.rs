@@ -8,7 +8,7 @@ use leasehold_office::operations::overview::{InstallationOverview, Urgency};
 use leasehold_office::store::sales::{self, Order};
 use leasehold_office::store::search::EventScope;
 use leasehold_office::text::join;
-use leasehold_pages::{Block, Cell, Concern, Input, Page, Section, Table, Tone};
+use leasehold_pages::{Block, Cell, ConcernView, Input, Page, Section, Table, Tone};
 use leasehold_types::entitlement::calendar::ContractPhase;
 use leasehold_types::entitlement::{Date, LicenseSet, UNLIMITED_AUTONOMY_S};
 
@@ -78,7 +78,7 @@ fn problems(overview: &InstallationOverview) -> Block {
             Urgency::Risk => Tone::Warn,
             Urgency::Reminder => Tone::Plain,
         };
-        Concern::new(tone, sentence(text), "")
+        ConcernView::new(tone, sentence(text), "")
     });
     Block::Concerns(concerns.collect())
 }

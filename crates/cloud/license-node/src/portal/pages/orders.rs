@@ -10,7 +10,7 @@ use leasehold_office::operations::orders::{Delivery, OrderConditions, OrderPrevi
 use leasehold_office::store::codes::DEFAULT_VALID_DAYS;
 use leasehold_office::store::sales::{self, Installation};
 use leasehold_pages::{
-    Block, Button, Cell, Concern, FormField, Input, Page, Section, Table, Tone, build_url,
+    Block, Button, Cell, ConcernView, FormField, Input, Page, Section, Table, Tone, build_url,
 };
 use leasehold_types::entitlement::LicenseSet;
 
@@ -118,7 +118,7 @@ fn preview_page(
         } else {
             Tone::Plain
         };
-        Concern::new(tone, sentence(line), "")
+        ConcernView::new(tone, sentence(line), "")
     });
     let typed = visit.fields.fields_except(&["token", "accept_losses"]);
     let form = |step: (&str, &str), fields, submit: &str| {

@@ -14,7 +14,7 @@ use leasehold_office::store::sales::{self, CustomerKey};
 use leasehold_office::store::search;
 use leasehold_office::text::{escape_unprintable, join, quoted};
 use leasehold_pages::{
-    Block, Button, Cell, Concern, Form, FormField, Input, Page, ROWS_PER_PAGE, Section, Table,
+    Block, Button, Cell, ConcernView, Form, FormField, Input, Page, ROWS_PER_PAGE, Section, Table,
     Tone, build_url,
 };
 use tokio::sync::Mutex;
@@ -57,7 +57,7 @@ pub(super) async fn reminder(visit: &Visit) -> anyhow::Result<Option<Section>> {
     let next = visit.office.statements().await?.last().and_then(|newest| newest.month.next());
     Ok(next.filter(|month| month.last_day < today).map(|month| {
         let concern =
-            Concern::new(Tone::Plain, format!("{month} has ended, and is not closed."), "");
+            ConcernView::new(Tone::Plain, format!("{month} has ended, and is not closed."), "");
         let concern =
             concern.with_buttons([Button::link("Preview the statement", url("", month, None))]);
         Section::new("Billing", [Block::Concerns(vec![concern])])

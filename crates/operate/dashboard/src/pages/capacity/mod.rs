@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use figures::{COLUMNS, CSV_HEADER, CapacityFigures, csv_line};
 use leasehold_display::format_count;
 use leasehold_pages::{
-    Block, Button, Cell, Concern, FormField, Input, Page, Section, Table, Tone, build_url,
+    Block, Button, Cell, ConcernView, FormField, Input, Page, Section, Table, Tone, build_url,
 };
 use leasehold_wire::v1::{self, HistoryDetail, HistoryStep};
 use month::Month;
@@ -157,7 +157,8 @@ fn summary_blocks(
         .map(|name| (name, CapacityFigures::of(history.feature_rows(name))))
         .collect();
     let short = totals.iter().filter(|(_, total)| total.days_short > 0).take(MAX_ADVICE);
-    let advice: Vec<Concern> = short.map(|(name, total)| advice(context, name, total)).collect();
+    let advice: Vec<ConcernView> =
+        short.map(|(name, total)| advice(context, name, total)).collect();
     let counts = || totals.iter().flat_map(|(_, total)| total.call_counts());
     let mut blocks = Vec::new();
     if !advice.is_empty() {
@@ -181,7 +182,7 @@ fn summary_blocks(
     blocks
 }
 
-fn advice(context: &PageContext, feature: &str, total: &CapacityFigures) -> Concern {
+fn advice(context: &PageContext, feature: &str, total: &CapacityFigures) -> ConcernView {
     let v1::HistoryShortage { callers, needed_units, .. } = total.shortage;
     let is_exact = total.short_callers().is_some_and(|calls| calls.is_exact);
     let today = bought_today(context, feature);
@@ -193,10 +194,12 @@ fn advice(context: &PageContext, feature: &str, total: &CapacityFigures) -> Conc
     );
     let estimate = format!("An estimated {needed_units} units would have served them");
     match needed_units.saturating_sub(today) {
-        0 => Concern::new(Tone::Plain, what, format!("{estimate}. Today you have {today}.")),
-        more => {
-            Concern::new(Tone::Warn, what, format!("{estimate}: {more} more than you have today."))
-        }
+        0 => ConcernView::new(Tone::Plain, what, format!("{estimate}. Today you have {today}.")),
+        more => ConcernView::new(
+            Tone::Warn,
+            what,
+            format!("{estimate}: {more} more than you have today."),
+        ),
     }
 }
 

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use leasehold_display::{format_count, format_list, to_sentence};
-use leasehold_pages::{Block, Button, Cell, Concern, Section, Table, Tone};
+use leasehold_pages::{Block, Button, Cell, ConcernView, Section, Table, Tone};
 use leasehold_wire::v1;
 
 use super::{
@@ -68,7 +68,7 @@ fn group_by_cause(paths: &[v1::DiagnosticPath]) -> Vec<Vec<Problem<'_>>> {
 }
 
 /// Describes a cause with the texts of its first problem.
-fn concern(context: &PageContext, number: u64, problems: &[Problem<'_>]) -> Concern {
+fn concern(context: &PageContext, number: u64, problems: &[Problem<'_>]) -> ConcernView {
     let (path, step) = problems[0];
     let overview = &context.overview;
     let has_one_address = problems.iter().all(|(other, _)| other.address == path.address);
@@ -97,7 +97,7 @@ fn concern(context: &PageContext, number: u64, problems: &[Problem<'_>]) -> Conc
     };
     let label = format!("List all {} paths", problems.len());
     let list = Button::link(label, list_url(context, &number.to_string()));
-    Concern::new(result_tone(step.result()), to_sentence(&what), advice)
+    ConcernView::new(result_tone(step.result()), to_sentence(&what), advice)
         .with_buttons((problems.len() > 1).then_some(list))
 }
 

@@ -1,7 +1,7 @@
 //! The page of one tenant: its use, caps, reservations and denials, and the charts of its history.
 
 use leasehold_display::format_duration;
-use leasehold_pages::{Block, Button, Cell, Concern, Page, Section, Table, Tone, build_url};
+use leasehold_pages::{Block, Button, Cell, ConcernView, Page, Section, Table, Tone, build_url};
 use leasehold_wire::v1;
 
 use super::{
@@ -24,7 +24,7 @@ pub(crate) async fn page(context: &PageContext) -> Option<Page> {
     };
     let Some(tenant) = response.tenants.first() else {
         let advice = "If it was removed, its running calls continue, and its history is kept.";
-        let concern = Concern::new(Tone::Warn, "The policy has no such tenant.", advice)
+        let concern = ConcernView::new(Tone::Warn, "The policy has no such tenant.", advice)
             .with_buttons([Button::link("Tenants", "/tenants")]);
         let now = Section::new("Now", [Block::Concerns(vec![concern])]);
         return Some(Page::new(

@@ -12,7 +12,8 @@ use std::cmp::Reverse;
 
 use leasehold_display::{format_enum_name, format_list, format_rough_duration};
 use leasehold_pages::{
-    Block, Cell, Concern, FormField, Input, Page, ROWS_PER_PAGE, Section, Table, Tone, build_url,
+    Block, Cell, ConcernView, FormField, Input, Page, ROWS_PER_PAGE, Section, Table, Tone,
+    build_url,
 };
 use leasehold_wire::v1::{self, TenantOrder, WarningKind};
 use tonic::Status;
@@ -145,8 +146,8 @@ fn policy_concerns(context: &PageContext) -> Option<Block> {
                 | WarningKind::PolicyUnconfirmed
         )
     });
-    let concerns: Vec<Concern> = warnings
-        .map(|warning| Concern::new(Tone::Warn, context.sentence(&warning.text), ""))
+    let concerns: Vec<ConcernView> = warnings
+        .map(|warning| ConcernView::new(Tone::Warn, context.sentence(&warning.text), ""))
         .collect();
     (!concerns.is_empty()).then_some(Block::Concerns(concerns))
 }

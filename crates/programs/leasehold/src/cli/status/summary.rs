@@ -8,7 +8,7 @@ use leasehold_display::{
     render_table_within, to_sentence, wrap,
 };
 use leasehold_health::{
-    ClusterOverview, Concern, FeatureAvailability, NextStep, Severity, outage_concerns,
+    ClusterOverview, Concern, FeatureAvailability, Grade, NextStep, outage_concerns,
 };
 use leasehold_wire::v1::{self, CallerCondition};
 
@@ -18,10 +18,10 @@ use crate::cli::leaderless::LeaderlessAnswer;
 use crate::cli::{AdminTarget, Failure};
 
 const WIDTH: usize = 100;
-/// Texts begin in this column, after a word for their severity.
+/// Texts begin in this column, after a word for their grade.
 const INDENT: &str = "         ";
 const MAX_INCIDENTS: usize = 10;
-const MAX_COMMANDS: usize = 3;
+const MAX_COMMANDS: usize = 4;
 /// Of more features, the tightest are shown.
 const MAX_FEATURES: usize = 20;
 /// Of more nodes, those that are not up are shown first.
@@ -60,7 +60,7 @@ pub(super) fn text(overview: &ClusterOverview) -> String {
 
 fn verdict_text(overview: &ClusterOverview) -> String {
     let verdict = overview.verdict();
-    let mut text = labeled(verdict.severity, &verdict.sentence);
+    let mut text = labeled(verdict.grade, &verdict.sentence);
     let callers = &overview.callers;
     if callers.condition() == CallerCondition::Served && overview.leaderless.is_none() {
         let counts = [callers.lost_license, callers.went_without];
@@ -91,12 +91,15 @@ fn incidents_text(overview: &ClusterOverview) -> String {
 }
 
 fn incident_text(cause: &Concern, details: &[Concern]) -> String {
-    let mut text = labeled(cause.severity, &cause.what) + &indented(&cause.advice);
+    let mut text = labeled(cause.grade, &cause.what) + &indented(&cause.advice);
     for Concern { what, advice, .. } in details {
         let (first, rest) = (format!("{INDENT}- "), format!("{INDENT}  "));
         text += &wrap(&format!("{what} {advice}"), WIDTH, &first, &rest);
     }
-    for command in cause.steps.iter().filter_map(command).take(MAX_COMMANDS) {
+    // An operator should look at the holders before a backup set is activated.
+    let mut steps = Vec::from_iter(&cause.steps);
+    steps.sort_by_key(|step| matches!(step, NextStep::ActivateSet(_)));
+    for command in steps.into_iter().filter_map(command).take(MAX_COMMANDS) {
         text += &format!("{INDENT}$ leasehold {command}\n");
     }
     text
@@ -154,7 +157,8 @@ fn features_text(overview: &ClusterOverview) -> String {
         );
     }
     if overview.leaderless.is_some() {
-        text += "Without a leader, these numbers lack the other nodes, or are old.\n";
+        text +=
+            "Without a leader, these numbers lack the other nodes' calls and units, or are old.\n";
     } else if !overview.has_exact_use() {
         text += "These numbers are not exact, because a node has not reported.\n";
     }
@@ -234,11 +238,11 @@ fn source_text(overview: &ClusterOverview) -> String {
     )
 }
 
-fn labeled(severity: Severity, text: &str) -> String {
-    let label = match severity {
-        Severity::Good => "OK",
-        Severity::Warn => "WARNING",
-        Severity::Bad => "PROBLEM",
+fn labeled(grade: Grade, text: &str) -> String {
+    let label = match grade {
+        Grade::Good => "OK",
+        Grade::Warn => "WARNING",
+        Grade::Bad => "PROBLEM",
     };
     wrap(text, WIDTH, &format!("{label:<0$}", INDENT.len()), INDENT)
 }
