@@ -52,7 +52,7 @@ impl ClusterOverview {
     }
 
     /// How bad the lack of a leader is for callers.
-    pub fn leaderless_severity(&self) -> Grade {
+    pub fn leaderless_grade(&self) -> Grade {
         let service = self.status.isolated_service.as_ref();
         let is_served = service.is_some_and(|service| {
             service.obstacle.is_empty() && service.exhausted_features.is_empty()

@@ -30,7 +30,7 @@ impl ClusterOverview {
             let text = format!(
                 "This node is cut off. The cluster has a leader: ask the node at {address}."
             );
-            return (self.leaderless_severity(), text);
+            return (self.leaderless_grade(), text);
         }
         if self.is_electing() {
             return (
@@ -39,7 +39,7 @@ impl ClusterOverview {
             );
         }
         if let Some(service) = &self.status.isolated_service {
-            return (self.leaderless_severity(), self.isolation_text(service));
+            return (self.leaderless_grade(), self.isolation_text(service));
         }
         if self.leaderless.is_some() {
             let own = self.node(self.status.answering_node);

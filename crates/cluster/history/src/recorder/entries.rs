@@ -7,7 +7,7 @@ use leasehold_ledger::id::{CheckoutId, NodeId};
 use leasehold_messages::activity::{Activity, CallFailure, CallKey, CallRecord, Evidence};
 use leasehold_types::sdk_contract::RENEWALS_PER_TTL;
 
-use super::{HistoryRecorder, set_summed};
+use super::{HEAD_START_MS, HistoryRecorder, set_summed};
 use crate::ClusterRoster;
 use crate::recorder::double_grants::{GRANT_TIME_PRECISION_MS, LoggedGrant};
 use crate::recorder::feed::FeedEntry;
@@ -40,9 +40,10 @@ impl HistoryRecorder {
             }
             FeedEntry::Logged { activity, recorded } => {
                 feed.recorded = recorded.or(feed.recorded);
-                let is_new = recorded.is_some() && at_ms / 1_000 >= self.state.since_s;
+                let since_ms = self.state.since_s * 1_000;
+                let is_new = recorded.is_some() && at_ms + HEAD_START_MS >= since_ms;
                 self.apply_to_node(at_ms, node, &activity, roster);
-                if is_new {
+                if is_new && at_ms >= since_ms {
                     self.apply_to_left_calls(at_ms, node, &activity);
                 }
                 self.apply_to_callers(at_ms, activity, is_new);

@@ -51,6 +51,8 @@ pub const POLL_INTERVAL_MS: u64 = 2_000;
 const MAX_MINUTES_PER_ADVANCE: usize = 10;
 /// A larger step of the time of day is a change of the clocks, and no time to record.
 const MAX_CLOCK_STEP_MS: u64 = 60_000;
+/// Nodes serve a moment before the first recorder starts. It counts the callers of this time, too.
+const HEAD_START_MS: u64 = RETRY_WINDOW_MS;
 /// The next leader gets the undecided callers if they are at most so many.
 const MAX_HANDED_OVER_CALLERS: usize = 200;
 /// The same just after a planned stop, when a new leader is likely.
@@ -102,8 +104,7 @@ impl HistoryRecorder {
         }
         state.health.on_new_leader();
         let undecided = std::mem::take(&mut state.undecided);
-        // Nodes serve a moment before the first recorder starts, and no other has counted those callers.
-        let head_start_ms = if is_first { RETRY_WINDOW_MS } else { 0 };
+        let head_start_ms = if is_first { HEAD_START_MS } else { 0 };
         let uncounted_from_ms = (state.health.as_of_s * 1_000).saturating_sub(head_start_ms);
         Self {
             minute,
@@ -371,7 +372,7 @@ mod tests {
     use leasehold_grantor::activity::ActivityLog;
     use leasehold_ledger::id::ProcessId;
     use leasehold_ledger::time::Moment;
-    use leasehold_messages::activity::NodeStanding;
+    use leasehold_messages::activity::{Activity, Evidence, NodeStanding};
 
     fn now(ms: u64) -> Now {
         Now { steady: Moment(ms), wall_ms: ms.cast_signed() }
@@ -404,11 +405,21 @@ mod tests {
 
     #[test]
     fn a_caller_from_just_before_the_first_recorder_is_counted() {
-        let mut callers = HistoryRecorder::resume(MinuteRecord::default(), now(6_003_000)).callers;
-        let evidence = leasehold_messages::activity::Evidence::Final;
-        callers.on_failed(6_000_000, shortage::tests::denied(1), evidence, true);
-        let verdicts = callers.take_verdicts(6_004_000, &ClusterRoster::default());
-        assert!(matches!(&verdicts[..], [verdict] if verdict.is_counted), "{verdicts:?}");
+        let member = RosterMember { site: "east".parse().unwrap(), live_epoch: Some(Epoch(1)) };
+        let roster =
+            ClusterRoster { members: [(NodeId(1), member)].into(), ..ClusterRoster::default() };
+        let mut log = ActivityLog::default();
+        let leased = NodeStanding { is_serving: true, is_leased: true };
+        log.confirm_standing(Moment(6_000_000), leased, Moment(u64::MAX));
+        let mut recorder = HistoryRecorder::resume(MinuteRecord::default(), now(6_003_000));
+        let now_ms = 6_006_000;
+        let request = &recorder.requests(now(now_ms), &roster)[&NodeId(1)];
+        let mut page = log.read(Moment(now_ms), ProcessId([1; 16]), request);
+        let call = shortage::tests::denied(1).into();
+        page.entries.push((6_000_900, Activity::Failed { call, evidence: Evidence::Final }));
+        recorder.add_page(NodeId(1), page, now_ms..now_ms);
+        recorder.advance(now(now_ms), &roster, &BTreeMap::new(), &BTreeSet::new());
+        assert_eq!(recorder.state.health.harmed_calls().len(), 1);
     }
 
     #[test]

@@ -13,7 +13,7 @@ pub(super) fn assess(overview: &ClusterOverview) -> Resilience {
     if let Some(v1::Leaderless { voters, needed, .. }) = &overview.leaderless {
         let answering = voters.iter().filter(|voter| voter.answers).count();
         return Resilience {
-            tone: tone(overview.leaderless_severity()),
+            tone: tone(overview.leaderless_grade()),
             verdict: "No leader".to_owned(),
             detail: format!(
                 "{answering} of {} voting nodes answer, {needed} needed.",

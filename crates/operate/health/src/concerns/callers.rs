@@ -20,7 +20,7 @@ const MAX_SHOWN: usize = 5;
 pub(crate) fn recent_concerns(overview: &ClusterOverview) -> Vec<(Subject, Concern)> {
     if let Some(service) = &overview.status.isolated_service {
         let what = to_sentence(&describe_isolation_limits(service));
-        return vec![(Subject::Service, Concern::new(overview.leaderless_severity(), what, ""))];
+        return vec![(Subject::Service, Concern::new(overview.leaderless_grade(), what, ""))];
     }
     let callers = &overview.callers;
     let mut concerns: Vec<(Subject, Concern)> = Vec::new();
