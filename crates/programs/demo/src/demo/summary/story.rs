@@ -48,19 +48,24 @@ impl DemoReport {
             return format!("All {} callers got a license.", summary.calls_granted);
         }
         let needless = self.denied_needlessly;
-        let loads = needless.by_load.0.iter();
-        let loads =
-            format_list(loads.map(|load| format!("{} at {} %", load.denied, load.load_percent)));
+        let excused = needless.callers.saturating_sub(needless.unexcused);
+        let loads = &needless.by_load.0;
+        let others = match excused.saturating_sub(loads.iter().map(|load| load.denied).sum()) {
+            0 => String::new(),
+            count => format!(", {count} more"),
+        };
+        let loads = loads.iter().map(|load| format!("{} at {} %", load.denied, load.load_percent));
+        let loads = format_list(loads);
         let causes = [
             (
                 denied.saturating_sub(needless.callers as u64),
                 format!("all licenses were in use. {SCARCE_FEATURE} has too few on purpose."),
             ),
             (
-                needless.callers.saturating_sub(needless.unexcused) as u64,
+                excused as u64,
                 format!(
                     "the idle licenses were locked at a dead node, or on their way between nodes.\n      \
-                     That hits features with few to spare: {loads} load."
+                     That hits features with few to spare: {loads} load{others}."
                 ),
             ),
             (needless.unexcused as u64, "no node gave them an idle license in time.".to_owned()),
