@@ -79,13 +79,14 @@ pub(crate) struct UndecidedCaller {
         default,
         skip_serializing_if = "leasehold_ledger::is_default"
     )]
-    for_next_leader: CallerStanding,
+    standing: CallerStanding,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 enum CallerStanding {
-    /// Until when the caller waits in a queue, or 0.
+    /// All grants and verdicts since the first denial are known. For the next leader, it has until
+    /// when the caller waits in a queue, or 0.
     Uncounted(u64),
     #[default]
     MaybeCounted,
@@ -112,7 +113,7 @@ impl CallerTracker {
         let memory_from_ms = from_ms.saturating_sub(GRANT_TIME_PRECISION_MS);
         let mut tracker = Self { memory_from_ms, ..Self::default() };
         for mut caller in undecided {
-            match caller.for_next_leader {
+            match caller.standing {
                 CallerStanding::Uncounted(until_ms) => {
                     tracker.on_waiting(caller.call.key, until_ms)
                 }
@@ -128,14 +129,14 @@ impl CallerTracker {
     /// The undecided callers, for the next leader.
     pub(crate) fn undecided(&self) -> impl ExactSizeIterator<Item = UndecidedCaller> {
         self.undecided.iter().map(|(key, caller)| {
-            let for_next_leader =
-                match self.remembered.get(&Remembered::Call(CallFailure::Denied, *key)) {
-                    Some(_) => CallerStanding::MaybeCounted,
-                    None => CallerStanding::Uncounted(
-                        self.waiting_until_ms.get(key).copied().unwrap_or(0),
-                    ),
-                };
-            UndecidedCaller { for_next_leader, ..caller.clone() }
+            let is_counted =
+                self.remembered.contains_key(&Remembered::Call(CallFailure::Denied, *key));
+            let standing = if is_counted || caller.standing == CallerStanding::MaybeCounted {
+                CallerStanding::MaybeCounted
+            } else {
+                CallerStanding::Uncounted(self.waiting_until_ms.get(key).copied().unwrap_or(0))
+            };
+            UndecidedCaller { standing, ..caller.clone() }
         })
     }
 
@@ -155,9 +156,8 @@ impl CallerTracker {
         self.waiting_until_ms.remove(&request);
         let Some(caller) = self.undecided.get_mut(&request) else { return };
         // A second denial shows that the engine keeps its request id.
-        let is_remembered = caller.first_denied_ms >= self.memory_from_ms;
         caller.is_conclusive = caller.evidence != Evidence::RetryableUnderNewId
-            && (is_remembered || caller.is_conclusive);
+            && caller.standing != CallerStanding::MaybeCounted;
         caller.due_ms = caller.due_ms.max(at_ms + window_ms(caller.evidence));
         caller.call.denial_count = caller.call.denial_count.saturating_add(times);
     }
@@ -254,7 +254,11 @@ impl CallerTracker {
                 // Without service, no node can have granted the caller under another id.
                 is_likely: is_remembered && may_keep_id && !has_service,
                 evidence,
-                for_next_leader: CallerStanding::default(),
+                standing: if is_remembered {
+                    CallerStanding::Uncounted(0)
+                } else {
+                    CallerStanding::MaybeCounted
+                },
             };
             self.undecided.insert(caller.call.key, caller);
         }
@@ -366,4 +370,29 @@ impl CallerTracker {
 /// How long after a denial the caller is decided.
 fn window_ms(evidence: Evidence) -> u64 {
     if evidence == Evidence::Final { FINAL_WINDOW_MS } else { RETRY_WINDOW_MS }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::recorder::shortage::tests::denied;
+
+    /// A stopping node denies the caller at `first_denied_ms`, and another node after a change of leader.
+    fn verdict_of_the_next_leader(first_denied_ms: u64) -> (CallOutcome, bool) {
+        let roster = ClusterRoster::default();
+        let denial = |reason| CallRecord { reason: Some(reason), ..denied(1) };
+        let mut leader = CallerTracker::resume(Vec::new(), 5_000);
+        leader.on_failed(first_denied_ms, denial(DenialKind::Draining), Evidence::Retryable, true);
+        assert!(leader.take_verdicts(7_000, &roster).is_empty());
+        let mut next = CallerTracker::resume(leader.undecided().collect(), 7_000);
+        next.on_failed(8_000, denial(DenialKind::Exhausted), Evidence::Retryable, true);
+        let verdict = next.take_verdicts(20_000, &roster).remove(0);
+        (verdict.call.outcome, verdict.is_certain)
+    }
+
+    #[test]
+    fn the_next_leader_is_as_sure_of_a_caller_as_the_last_one_would_be() {
+        assert_eq!(verdict_of_the_next_leader(6_000), (CallOutcome::WentWithout, true));
+        assert_eq!(verdict_of_the_next_leader(4_000), (CallOutcome::Unknown, false));
+    }
 }

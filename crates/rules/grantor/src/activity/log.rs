@@ -197,7 +197,9 @@ impl ActivityLog {
         self.sealed_below = self.next_number;
         let cursor = request.cursor.filter(|cursor| cursor.process == process);
         let wanted = cursor.map_or(0, |cursor| cursor.next.min(self.next_number));
-        let index = self.segments.partition_point(|segment| segment.first_number <= wanted);
+        // A segment that begins at the cursor has a snapshot from after the time that is recorded.
+        let needed = if request.needs_snapshot { wanted.saturating_sub(1) } else { wanted };
+        let index = self.segments.partition_point(|segment| segment.first_number <= needed);
         let is_continued = cursor.is_some() && index > 0 && !request.needs_snapshot;
         let segments = self.segments.range(index.saturating_sub(1)..);
         let first_segment = &self.segments[index.saturating_sub(1)];
@@ -365,6 +367,18 @@ mod tests {
         assert_eq!(page.complete_until_ms, next + 1);
         let page = read_from(&mut log, 600_000, next);
         assert_eq!((page.snapshot, page.entries[0].0), (None, next + 1));
+    }
+
+    #[test]
+    fn a_new_reader_gets_a_snapshot_from_before_its_cursor() {
+        let mut log = ActivityLog::default();
+        while log.segments.len() < 2 {
+            log.change_in_use(Moment(log.next_number), POOL, |units| units + 1);
+        }
+        let next = log.segments[1].first_number;
+        let cursor = Some(ActivityCursor { process: PROCESS, next });
+        let request = ActivityRequest { cursor, needs_snapshot: true, ..Default::default() };
+        assert!(log.read(Moment(next), PROCESS, &request).snapshot.unwrap().at_ms < next);
     }
 
     #[test]
