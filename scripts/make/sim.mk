@@ -19,7 +19,7 @@ SIMULATOR := $(RUN_OPTIMIZED) --package leasehold-sim --
 cluster: tools ## Nodes and engines under faults, with tenants, unlimited autonomy, and neither (MINUTES=30 or SEEDS=N; FIRST=SEED)
 	$(STAGE) "tenants" $(SIMULATOR) --tenants $(FRESH_SEEDS) $(TIME_LIMIT) $(if $(STAGE_MINUTES),--results $(RESULTS)/tenants.json)
 	$(STAGE) "two sites" $(SIMULATOR) --two-sites $(FRESH_SEEDS) $(TIME_LIMIT)
-	$(STAGE) "simulator" $(SIMULATOR) --seeds $(FRESH_SEEDS) $(TIME_LIMIT) $(ARGS)
+	$(STAGE) "simulator" $(SIMULATOR) --seeds $(FRESH_SEEDS) $(TIME_LIMIT) $(if $(STAGE_MINUTES),--results $(RESULTS)/simulation.json,$(ARGS))
 
 policies: tools ## Only the seeds with tenants; note the results (MINUTES=30 or SEEDS=N)
 	$(STAGE) "tenants" $(SIMULATOR) --tenants $(FRESH_SEEDS) $(TIME_LIMIT) --results $(RESULTS)/tenants.json
