@@ -14,7 +14,8 @@ use leasehold_ledger::id::{CheckoutId, FeatureId, NodeId, ProcessId, RequestId, 
 use leasehold_ledger::time::{Moment, Now};
 use leasehold_messages::activity::{
     Activity, ActivityPage, ActivityRequest, CallFailure, CallKey, CallOutcome, CallRecord,
-    Evidence, LeftCall, MovedCall, NodeStanding, SURPLUS_GRANT_MS, StaleCopy,
+    Evidence, GRANT_TIME_PRECISION_MS, LeftCall, MovedCall, NodeStanding, SURPLUS_GRANT_MS,
+    StaleCopy,
 };
 use leasehold_messages::{Denial, DenialKind, FeatureUnits};
 use leasehold_types::limits::FEATURES_PER_CHECKOUT_MAX;
@@ -294,11 +295,10 @@ impl Grantor {
         let StaleCopy { checkout: id, continued_at, ago_ms } = copy;
         let checkout = self.checkouts.get(id).filter(|found| found.state == CheckoutState::Running);
         let Some(checkout) = checkout else { return };
-        if self
-            .observed
-            .stale_copies
-            .grant_repeated_at(id)
-            .is_some_and(|at| now.since(at) <= ago_ms)
+        // An engine that another node has denied may be back here within a millisecond.
+        let repeated_at = self.observed.stale_copies.grant_repeated_at(id);
+        if repeated_at
+            .is_some_and(|at| now.since(at) <= ago_ms.saturating_add(GRANT_TIME_PRECISION_MS))
         {
             return;
         }

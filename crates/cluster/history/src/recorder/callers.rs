@@ -17,12 +17,12 @@ use foldhash::{HashMap, HashMapExt};
 use leasehold_ledger::id::{NodeId, ShortText};
 use leasehold_messages::DenialKind;
 use leasehold_messages::activity::{
-    CallFailure, CallKey, CallOutcome, CallRecord, Evidence, RETRY_WINDOW_MS,
+    CallFailure, CallKey, CallOutcome, CallRecord, Evidence, GRANT_TIME_PRECISION_MS,
+    RETRY_WINDOW_MS,
 };
 use leasehold_types::limits::WAIT_MS_MAX;
 use serde::{Deserialize, Serialize};
 
-use super::double_grants::GRANT_TIME_PRECISION_MS;
 use super::patterns::{SilentEngines, Typos};
 use crate::ClusterRoster;
 

@@ -7,10 +7,8 @@ use std::collections::VecDeque;
 
 use foldhash::{HashMap, HashSet};
 use leasehold_ledger::id::{CheckoutId, NodeId};
-use leasehold_messages::activity::{CallKey, SURPLUS_GRANT_MS};
+use leasehold_messages::activity::{CallKey, GRANT_TIME_PRECISION_MS, SURPLUS_GRANT_MS};
 
-/// Grants are logged in batches, and the clocks of nodes are aligned only within a round trip.
-pub(crate) const GRANT_TIME_PRECISION_MS: u64 = 100;
 /// This bounds the memory to about 7 MB. At 10,000 checkouts a second, it still covers a retry after 5 s.
 const MAX_GRANTS_PER_GENERATION: usize = 50_000;
 

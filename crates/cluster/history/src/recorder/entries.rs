@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use leasehold_ledger::id::{CheckoutId, NodeId};
-use leasehold_messages::activity::{Activity, CallFailure, CallKey, CallRecord, Evidence};
+use leasehold_messages::activity::{
+    Activity, CallFailure, CallKey, CallRecord, Evidence, GRANT_TIME_PRECISION_MS,
+};
 use leasehold_types::sdk_contract::RENEWALS_PER_TTL;
 
 use super::{HEAD_START_MS, HistoryRecorder, set_summed};
 use crate::ClusterRoster;
-use crate::recorder::double_grants::{GRANT_TIME_PRECISION_MS, LoggedGrant};
+use crate::recorder::double_grants::LoggedGrant;
 use crate::recorder::feed::FeedEntry;
 
 /// Within this time after a grant, a node notices that the engine has ended its hedged request. By

@@ -114,6 +114,19 @@ fn a_checkout_that_continues_at_another_node_is_neither_in_use_nor_lost() {
 }
 
 #[test]
+fn a_missed_grant_is_in_use_if_its_engine_comes_back_for_it_right_after_a_denial_elsewhere() {
+    let mut fixture = grantor_with_units(9);
+    let checkout = decode_receipt(&fixture.expect_granted(1, &[("cpa", 1)])).checkout;
+    fixture.advance(2_000);
+    fixture.expect_granted(1, &[("cpa", 1)]);
+    fixture.advance(3_000);
+    // The denial came just before the retry, but the poll took 5 ms to get here.
+    let stale_copies = vec![StaleCopy { checkout, continued_at: NodeId(2), ago_ms: 2_996 }];
+    read_activity(&mut fixture, ActivityRequest { stale_copies, ..Default::default() });
+    assert_eq!(use_of(&fixture), (1, 0, 1));
+}
+
+#[test]
 fn engines_of_one_ipv6_network_keep_their_own_addresses_for_as_long_as_they_hold_units() {
     let mut fixture = grantor_with_units(9);
     let holding = register(&mut fixture, "2001:db8::1", 1);

@@ -35,6 +35,8 @@ pub use recent_calls::{CallQueue, RecentCalls};
 pub const RETRY_WINDOW_MS: u64 = 10_000;
 /// If a hedged request waits at two nodes and both grant it, the engine returns the *surplus* grant within this time.
 pub const SURPLUS_GRANT_MS: u64 = 250;
+/// Grants are logged in batches, and the clocks of nodes are aligned only within a round trip.
+pub const GRANT_TIME_PRECISION_MS: u64 = 100;
 
 /// The length of the window. It moves in whole minutes, so it is up to a minute longer.
 pub const HEALTH_WINDOW_S: u64 = 600;
