@@ -63,6 +63,8 @@ pub(crate) struct TestbedDriver<Timer> {
     pub(crate) engine_without_renewals: Option<EngineIndex>,
     /// This node's answers to engines are lost.
     pub(crate) mute_node: Option<NodeIndex>,
+    /// When those answers had a grant, and for which engine.
+    pub(crate) lost_grants: Vec<(EngineIndex, u64)>,
     /// Only the mutations for tenants and of `service` have an effect.
     pub(crate) mutation: Option<Mutation>,
     pub(crate) traffic: ClusterTraffic,
@@ -131,6 +133,7 @@ impl<Timer> Testbed<Timer> {
             cut_links: BTreeSet::new(),
             engine_without_renewals: None,
             mute_node: None,
+            lost_grants: Vec::new(),
             mutation: None,
             traffic: ClusterTraffic::default(),
             violations: Vec::new(),

@@ -11,6 +11,7 @@ use leasehold_grantor::{Bearer, EngineKey, EngineSlot, Grantor};
 use leasehold_ledger::id::ClientId;
 use leasehold_ledger::time::Now;
 use leasehold_messages::ResponseTicket;
+use leasehold_wire::v1::checkout_answer::Answer;
 
 use super::wire::{self, CLIENT, EncodeAnswers};
 use super::{MESSAGE_MS, Testbed, TestbedEvent};
@@ -142,6 +143,11 @@ impl<Timer> Testbed<Timer> {
     fn respond(&mut self, node: NodeIndex, engine: EngineIndex, id: RpcId, answers: RpcAnswers) {
         if self.driver.mute_node != Some(node) {
             self.complete_rpc(MESSAGE_MS, engine, id, Ok(answers));
+        } else if let RpcAnswers::Checkout(items) = answers {
+            let answers = items.into_iter().filter_map(|item| item.answer);
+            let grants = answers.filter(|answer| matches!(answer, Answer::Granted(_)));
+            let lost = (engine, self.now_ms);
+            self.driver.lost_grants.extend(grants.map(|_| lost));
         }
     }
 

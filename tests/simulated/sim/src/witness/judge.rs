@@ -163,7 +163,8 @@ impl Judge<'_> {
         })
     }
 
-    /// While the use is not known, two nodes may list one call for some seconds.
+    /// While the use is not known, two nodes may list one call for some seconds, and one node a grant
+    /// that its engine has missed.
     fn check_holders(&mut self, span_ms: &Range<u64>, is_use_known: bool) -> Finding {
         for (at_ms, holders) in self.reports.holders.range(span_ms.clone()) {
             self.counts.count("lists of holders");
@@ -172,11 +173,13 @@ impl Judge<'_> {
                 let truth = self
                     .truth
                     .held_by(engine, &(at_ms - HOLDING_PRECISION_MS..at_ms + HOLDING_PRECISION_MS));
-                let truth = if is_use_known { truth } else { *truth.start()..=2 * truth.end() };
+                let missed =
+                    self.truth.grants_missed_by(engine, &(at_ms - STRANDED_GRANT_MS..at_ms + 1));
+                let most = if is_use_known { *truth.end() } else { 2 * truth.end() + missed };
                 require(
                     &format!("holdings of engine {engine} at {at_ms} ms"),
                     listed,
-                    &with_tolerance(&truth),
+                    &with_tolerance(&(*truth.start()..=most)),
                 )?;
             }
         }

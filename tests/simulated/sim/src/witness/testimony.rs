@@ -1,4 +1,4 @@
-//! What the engines saw, in true time. Nothing here comes from a node. Each call needs one unit.
+//! What the engines saw or missed, in true time. Nothing here comes from a node. Each call needs one unit.
 
 use std::ops::{Range, RangeInclusive};
 
@@ -14,6 +14,8 @@ pub(super) struct Testimony {
     pub(super) served_at_ms: Vec<u64>,
     /// When an engine got a grant while its requests to some node were lost.
     pub(super) grants_during_cuts: Vec<(EngineIndex, u64)>,
+    /// When a scene kept a grant from reaching an engine.
+    pub(super) lost_grants: Vec<(EngineIndex, u64)>,
 }
 
 #[derive(Clone, Debug)]
@@ -103,6 +105,11 @@ impl Testimony {
 
     pub(super) fn served_in(&self, span_ms: &Range<u64>) -> u64 {
         self.served_at_ms.iter().filter(|at_ms| span_ms.contains(at_ms)).count() as u64
+    }
+
+    pub(super) fn grants_missed_by(&self, engine: EngineIndex, span_ms: &Range<u64>) -> u64 {
+        let missed = |(by, at_ms): &&(EngineIndex, u64)| *by == engine && span_ms.contains(at_ms);
+        self.lost_grants.iter().filter(missed).count() as u64
     }
 
     /// Whether an engine got a second grant for a hedged request, and could not return it at once.

@@ -130,6 +130,7 @@ impl WitnessWorld {
                 DriverEvent::Call(engine, key, news) => self.on_news(engine, key, news),
             }
         }
+        self.testimony.lost_grants = std::mem::take(&mut self.cluster.driver.lost_grants);
         let counts = EventCounts::default();
         let mut judge = Judge { truth: &self.testimony, reports: &self.reports, counts };
         let verdict = self.scenes.iter().try_for_each(|scene| {
@@ -291,6 +292,7 @@ impl WitnessWorld {
             }
             (CallStage::Asking { since_ms }, _) => {
                 self.note_failure(engine, CallFailure::Denied, since_ms, now_ms);
+                self.note_abandoned_grant(engine);
             }
             (CallStage::Licensed { license }, CallNews::LostLicense) => {
                 // An engine stops using a license 1 % before its end.
@@ -302,6 +304,24 @@ impl WitnessWorld {
             (CallStage::Unlicensed, _) => {}
         }
         None
+    }
+
+    /// If a caller without the SDK gives up just after a lost grant, that is in use until it expires.
+    fn note_abandoned_grant(&mut self, engine: EngineIndex) {
+        let now_ms = self.cluster.now_ms;
+        let lost = self.cluster.driver.lost_grants.iter().rfind(|(by, _)| *by == engine);
+        if let Some(&(_, lost_ms)) = lost
+            && engine >= NODES
+            && now_ms <= lost_ms + SDK_TIMEOUTS.call_ms
+        {
+            self.testimony.licenses.push(LicenseUse {
+                engine,
+                issued_ms: now_ms - SDK_TIMEOUTS.call_ms,
+                granted_ms: now_ms,
+                ended_ms: now_ms,
+                released_ms: lost_ms + Timings::default().unfreeze_after_ms(),
+            });
+        }
     }
 
     fn note_end(&mut self, license: usize, released_ms: u64) {
