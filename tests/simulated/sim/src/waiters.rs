@@ -23,6 +23,8 @@ use crate::world::SimWorld;
 /// A request may overtake one at another node if that one has waited at most twice as long, plus
 /// this time.
 const OVERTAKE_MARGIN: TrueTime = 2 * SECOND;
+/// With slower commits, the leader may forget a waiting request before its node can repeat it.
+const MAX_FAIR_COMMIT: TrueTime = 100 * MS;
 /// A request with `wait_ms = 0` is answered within this time.
 const DECISION_TIMEOUT: TrueTime = 450 * MS;
 
@@ -50,7 +52,9 @@ impl SimWorld {
 
     pub(crate) fn check_waiters(&mut self) {
         self.update_surplus();
-        self.check_overtaken();
+        if self.plan.network.commit_delay.max <= MAX_FAIR_COMMIT {
+            self.check_overtaken();
+        }
     }
 
     /// Finds the sites and features for which the idle units exceed all demand.
