@@ -243,7 +243,7 @@ impl SimWorld {
             // The engine uses this checkout already. A check-in would end it, wherever it runs by
             // now.
             EngineStage::Licensed(licensed)
-                if licensed.receipt == receipt || licensed.earlier_receipts.contains(&receipt) => {}
+                if licensed.content.checkout == self.read_receipt(&receipt).checkout => {}
             // The engine can't use this grant. It usually checks it in, but sometimes abandons it.
             EngineStage::Idle { .. } | EngineStage::Requesting(_) | EngineStage::Licensed(_) => {
                 self.event_counts.count("grant given back");
