@@ -43,10 +43,12 @@ impl Grantor {
             .partition(|line| self.should_switch_pool(now.steady, right, line));
         let mut lines = staying;
         let mut replaced = Vec::new();
+        let mut taken = Vec::new();
         for line in leaving {
             match self.take_replacement(now, right, tenant, &line) {
                 Some(replacement) if lines.len() + replacement.len() <= LINES_PER_RECEIPT_MAX => {
                     lines.extend(replacement.iter().copied());
+                    taken.extend(replacement.iter().copied());
                     replaced.push(line);
                 }
                 Some(replacement) => {
@@ -57,7 +59,11 @@ impl Grantor {
                 None => lines.push(line),
             }
         }
-        if replaced.is_empty() {
+        // An isolated node can't fetch a missing line. It denies the call, which must then not keep units from others.
+        let is_denied = right != GrantingRight::Leased
+            && !lines.iter().all(|line| self.may_grant_line(right, line));
+        if replaced.is_empty() || is_denied {
+            taken.iter().for_each(|line| self.release_line(now, line));
             return None;
         }
         let lines = ReceiptLines::coalesce(lines)?;

@@ -76,6 +76,24 @@ fn an_isolated_grantor_grants_only_units_with_an_autonomy_until_that_ends() {
 }
 
 #[test]
+fn a_call_that_an_isolated_grantor_must_deny_takes_no_units_with_an_autonomy() {
+    let eastern_set = LicenseSet {
+        autonomy_s: Some(AUTONOMY_MS / 1_000),
+        ..with_home("east", production_set("eastern", &[("cpa", 1)]))
+    };
+    let for_all_sites = production_set("all", &[("cpa", 1), ("asr.tier1", 1)]);
+    let mut fixture = home_fixture_with(vec![eastern_set, for_all_sites]);
+    let with_autonomy = fixture.expect_granted(1, &[("cpa", 1)]);
+    let without_autonomy = fixture.expect_granted(2, &[("cpa", 1), ("asr.tier1", 1)]);
+    fixture.is_connected = false;
+    fixture.advance(AFTER_LEASE_MS);
+    fixture.checkin(&with_autonomy);
+    let ticket = fixture.renew(&without_autonomy, AFTER_LEASE_MS);
+    assert_eq!(fixture.expect_denial(ticket), plain_denial(DenialKind::CutOff));
+    fixture.expect_granted(3, &[("cpa", 1)]);
+}
+
+#[test]
 fn after_a_pause_an_isolated_grantor_grants_expired_units_before_its_next_tick() {
     let mut fixture = home_fixture();
     fixture.expect_granted(1, &[("cpa", 10)]);
