@@ -163,12 +163,15 @@ impl Grantor {
         {
             return Some(HandOverOutcome::NotNow);
         }
+        let is_own_receipt = self.is_from_current_epoch(&receipt);
         let Some(checkout) = self.checkouts.get_mut(id) else {
             // Not in the table, and `has_ended_here` is true.
             return Some(HandOverOutcome::Ended);
         };
         match checkout.state {
-            CheckoutState::Ended => return Some(HandOverOutcome::Ended),
+            CheckoutState::Ended if is_own_receipt => return Some(HandOverOutcome::Ended),
+            // The call may have continued after it ended here, and be on its way back.
+            CheckoutState::Ended => return Some(HandOverOutcome::NotNow),
             CheckoutState::Departing => return self.join_hand_over(now, id, to, ticket),
             CheckoutState::Running => {}
         }

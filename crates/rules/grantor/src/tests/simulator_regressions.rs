@@ -120,3 +120,21 @@ fn a_call_continues_on_its_own_units_if_its_substitute_has_moved_on() {
     let answer = fixture.answer(ticket);
     assert!(matches!(answer, Some(GrantorResponse::Renewed { .. })), "{answer:?}");
 }
+
+/// Regression: a call was on its way back to its first node, whose old record of it had just expired. The
+/// engine asked the second node again, and the first one told that node that the call had ended.
+#[test]
+fn an_expired_record_says_nothing_about_a_call_with_the_receipt_of_another_node() {
+    let mut fixture = GrantorFixture::with_lease(vec![production_set("all", &[("cpa", 10)])]);
+    let own = fixture.expect_granted(1, &[("cpa", 1)]);
+    let allocation = fixture.draw_at(2, FIRST_POOL, 1);
+    let lines = [ReceiptLine { pool: FIRST_POOL, allocation, units: Units::from(1) }];
+    let epoch = newest_epoch(&fixture.replica.ledger, 2);
+    let substitute = receipt_after_move(&decode_receipt(&own), NodeId(2), epoch, &lines);
+    fixture.advance(31_000);
+    for (receipt, outcome) in [(own, HandOverOutcome::Ended), (substitute, HandOverOutcome::NotNow)]
+    {
+        let ticket = fixture.hand_over(&receipt, 2);
+        assert_eq!(fixture.answer(ticket), Some(&GrantorResponse::HandOver(outcome)));
+    }
+}
