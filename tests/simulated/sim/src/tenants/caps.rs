@@ -13,7 +13,7 @@
 //! Both end for a granting node when it receives a later state of the ledger. A call that needs no permits is judged
 //! only against the others of its node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use leasehold_grantor::receipt::Receipt;
 use leasehold_ledger::id::{AllocationId, CheckoutId, Epoch, PoolId};
@@ -71,6 +71,7 @@ impl SimWorld {
         let ledger = &self.raft.ledger;
         let covered_site = self.entitlements.site(0);
         let covered_until = &mut self.tenants.promises.covered_until;
+        let mut failed_nodes = BTreeSet::new();
         for (_, allocation) in ledger.allocations() {
             let Some(node) = ledger.node(allocation.node) else { continue };
             // A node with an autonomy may be back while its other units are still frozen.
@@ -82,9 +83,15 @@ impl SimWorld {
                 continue;
             }
             covered_until.insert(allocation.epoch, ledger.version());
-            // A call may have moved to the site although its engine has not got the new receipt.
-            let moved = allocation.bound.filter(|_| !allocation.units.is_zero());
+            failed_nodes.insert(allocation.node);
+        }
+        // A call may have moved to a failed lease although its engine has not got the new receipt.
+        // The node's next lease inherits the call's unlimited units, but not its permits.
+        for (_, held) in ledger.allocations().filter(|(_, held)| failed_nodes.contains(&held.node))
+        {
+            let moved = held.bound.filter(|_| !held.units.is_zero());
             if let Some(call) = moved.and_then(|moved| self.tenants.calls.get_mut(&moved.checkout))
+                && (call.epoch != held.epoch || covered_until.contains_key(&held.epoch))
             {
                 call.exceptions.covered_until = Some(ledger.version());
             }
