@@ -138,7 +138,11 @@ impl Router {
     ) -> RouteDecision {
         let allowed = self.order.iter().copied();
         let allowed = allowed.filter(|node| denied_until.get(node).is_none_or(|ms| *ms <= now_ms));
-        let first_in = |state| allowed.clone().find(|node| self.state(*node) == state);
+        // The nodes take turns at a running call. A denial may take longer than the pause that the
+        // one before asked for, so the first nodes could otherwise get all of its attempts.
+        let turn = |node: &NodeIndex| holder.and(denied_until.get(node));
+        let first_in =
+            |state| allowed.clone().filter(|node| self.state(*node) == state).min_by_key(turn);
         let holder = allowed
             .clone()
             .find(|node| Some(*node) == holder && self.state(*node) != NodeState::Down);
@@ -375,6 +379,20 @@ mod tests {
         router.on_health(60_000, 0, true);
         router.on_failure(60_001, 0, 59_000);
         assert_eq!(router.route(60_001, None, &NO_DENIALS), RouteDecision::Node(0));
+    }
+
+    #[test]
+    fn a_running_call_reaches_the_last_node_although_the_others_deny_it_slowly() {
+        let mut router = Router::new(&[true, false, false, false], 1_000, 1);
+        let (mut now_ms, mut denied_until) = (0, BTreeMap::new());
+        for _ in 0..6 {
+            let RouteDecision::Node(node) = router.route(now_ms, Some(0), &denied_until) else {
+                panic!("no node");
+            };
+            now_ms += if node == 0 { 10 } else { 1_000 };
+            denied_until.insert(node, now_ms + 250);
+        }
+        assert_eq!(denied_until.len(), 4);
     }
 
     #[test]

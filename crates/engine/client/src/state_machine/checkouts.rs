@@ -83,8 +83,7 @@ impl ClientMachine {
     /// Chooses the node for a checkout. If there is none, it schedules the session's next attempt.
     fn route_checkout(&mut self, now_ms: u64, key: CheckoutKey) -> Option<NodeIndex> {
         let session = self.sessions.get_mut(&key)?;
-        let preferred_node = None;
-        match self.router.route(now_ms, preferred_node, &session.denied_until) {
+        match self.router.route(now_ms, None, &session.denied_until) {
             RouteDecision::WaitUntil(until_ms) => {
                 session.defer_until(until_ms);
                 let outage = self.describe_outage();
