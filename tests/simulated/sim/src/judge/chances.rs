@@ -5,6 +5,7 @@
 use leasehold_grantor::receipt::Receipt;
 use leasehold_ledger::id::SetName;
 use leasehold_ledger::{SetRecord, UNLIMITED_AUTONOMY_MS};
+use leasehold_messages::FeatureUnits;
 use leasehold_types::entitlement::SetKind;
 
 use super::lost_calls::{Chance, Excuse, LapseCause, LostCall, QUICK_MOVE};
@@ -105,7 +106,7 @@ impl SimWorld {
             since,
             own_units_since,
             obstacle,
-            free_units_since: self.judge.free.since(site, &call.requested),
+            free_units_since: self.judge.free.since(site, self.asked_for(call)),
         })
     }
 
@@ -238,11 +239,8 @@ impl SimWorld {
             self.plan.heal_at + self.at_most(timings.lease_ms + timings.activation_delay_ms());
         // Each node has a part of the units, and a checkout must fit into one part.
         let nodes = self.machines.iter().filter(|other| other.site == host.site).count() as u64;
-        let is_enough = call.requested.len() == 1
-            && call
-                .requested
-                .iter()
-                .all(|line| self.unused_backup_units(&line.feature) > nodes * (line.units - 1));
+        let is_enough = matches!(self.asked_for(call), [line]
+            if self.unused_backup_units(&line.feature) > nodes * (line.units - 1));
         Some(Chance {
             machine,
             node: host.node,
@@ -251,6 +249,11 @@ impl SimWorld {
             obstacle: Excuse::FormerNodeMayGrant,
             free_units_since: is_enough.then_some(0),
         })
+    }
+
+    /// The units in the request that was granted. A careless engine asks for more than it means to.
+    fn asked_for(&self, call: &LicensedCall) -> &[FeatureUnits] {
+        &self.judge.requested[&call.content.checkout]
     }
 
     fn sets_of(&self, receipt: &Receipt) -> impl Iterator<Item = (&SetName, &SetRecord)> {
