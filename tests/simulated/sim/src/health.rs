@@ -89,6 +89,9 @@ impl SimWorld {
         let max_duration = 2 * timings.extend_for_drift(timings.end_lease_after_ms()) * MS;
         let node = self.machines[machine].node;
         let lease = self.raft.ledger.node(node).and_then(|node| node.lease.as_ref());
+        // A late heartbeat of an earlier process renews that one's lease once more.
+        let process = self.machines[machine].process.map(|process| self.processes[process].id);
+        let lease = lease.filter(|lease| Some(lease.process) == process);
         if self.now > since + max_duration + 2 * SECOND
             && lease.is_some_and(LeaseRecord::is_live_and_connected)
         {
