@@ -358,11 +358,14 @@ impl Ledger {
 
     /// Whether all units of the set are in the reserves of its pools, or idle at the home of a resident set.
     fn are_all_units_back(&self, name: &SetName) -> bool {
-        let is_resident = self.sets.get(name).is_some_and(SetRecord::is_resident_backup);
+        let resident = self.sets.get(name).filter(|set| set.is_resident_backup());
+        if resident.is_some_and(|set| self.may_hear_of_activation(set)) {
+            return false;
+        }
         let mut pools = self.pools.iter().filter(|(_, pool)| pool.spec.set == *name);
         pools.all(|(id, pool)| {
             pool.reserve == pool.spec.entitled.to_signed()
-                || (is_resident && self.is_resident_pool_idle(*id))
+                || (resident.is_some() && self.is_resident_pool_idle(*id))
         })
     }
 

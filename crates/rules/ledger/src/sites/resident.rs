@@ -2,8 +2,8 @@
 //! which activate them without a quorum. So the ledger can't tell their use from its allocations. It learns
 //! that from reports that come with heartbeats, and *adopts* what a node has done while it was isolated.
 //!
-//! An activation counts once, because its episode lasts while any holder of the set's units reports it or is
-//! absent.
+//! An activation counts once, because its episode lasts while a node of the set's home reports it, or a holder
+//! of its units is absent.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::cloud::ContactCount;
 use crate::id::{Epoch, NodeId, PoolId, SetName};
-use crate::{ActivationCause, Ledger, SetRecord};
+use crate::{ActivationCause, Ledger, Level, SetRecord};
+
+/// From this format level on, an episode also waits for a node that has returned the set's units.
+const AWAITED_ACTIVATORS_LEVEL: Level = Level(5);
 
 /// What a node has to tell the ledger about its unlimited units. Most of the time, it has its default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -136,6 +139,16 @@ impl Ledger {
         }
     }
 
+    /// Whether a node may report an activation of this resident set again, because its disk still has it.
+    pub(super) fn may_hear_of_activation(&self, set: &SetRecord) -> bool {
+        self.level >= AWAITED_ACTIVATORS_LEVEL
+            && self.holders.iter().any(|(node, holder)| {
+                holder.is_activating
+                    && self.site_of(node) == set.home.as_ref()
+                    && (self.holds_unlimited(node) || self.is_live_and_connected(node))
+            })
+    }
+
     /// Whether certainly no call uses units of this resident pool.
     pub(super) fn is_resident_pool_idle(&self, pool: PoolId) -> bool {
         let may_use = |node| !self.is_live_and_connected(node) || self.holders.may_use(node, pool);
@@ -149,5 +162,39 @@ impl Ledger {
         let is_of_other_set =
             |id: &PoolId| self.pools.get(id).is_some_and(|pool| pool.spec.set != *set);
         self.holders.retain_isolated_peaks(is_of_other_set);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use leasehold_types::entitlement::{LicenseSet, UNLIMITED_AUTONOMY_S};
+
+    use super::*;
+    use crate::command::Command;
+    use crate::testing::fixture::*;
+    use crate::{HolderStep, SetState};
+
+    #[test]
+    fn an_episode_lasts_while_a_node_without_its_units_could_report_it_again() {
+        let mut ledger = bootstrapped_ledger(&[(1, "east")], Vec::new());
+        ledger.level = AWAITED_ACTIVATORS_LEVEL;
+        let spare = with_home("east", backup_for("west", production_set("spare", &[("cpa", 9)])));
+        let spare = LicenseSet { autonomy_s: Some(UNLIMITED_AUTONOMY_S), ..spare };
+        let set = spare.name.clone();
+        let envelope = entitlement(1, vec![spare]).sign(&vendor_key());
+        let parser = ledger.entitlement_parser();
+        ledger.apply(&Command::InstallEntitlement { envelope, parser });
+        let epoch = open_next_lease(&mut ledger, 1, 1);
+        ledger.apply(&heartbeat(1, epoch, 1));
+        let activated = [(set.clone(), LocalActivation::default())].into();
+        for (activations, state) in
+            [(activated, SetState::Draining), ([].into(), SetState::Standby)]
+        {
+            let report = AutonomyReport { activations, ..AutonomyReport::default() };
+            let step = HolderStep::Report { epoch, seq: 1, report };
+            apply_ok(&mut ledger, &Command::Holder { node: NodeId(1), step });
+            ledger.apply(&Command::StandDown { set: set.clone() });
+            assert_eq!(ledger.sets.get(&set).unwrap().state, state);
+        }
     }
 }
