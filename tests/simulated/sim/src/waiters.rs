@@ -24,7 +24,7 @@ use crate::world::SimWorld;
 /// this time.
 const OVERTAKE_MARGIN: TrueTime = 2 * SECOND;
 /// With slower commits, the leader may forget a waiting request before its node can repeat it.
-const MAX_FAIR_COMMIT: TrueTime = 100 * MS;
+const MAX_FAIR_COMMIT: TrueTime = 200 * MS;
 /// A request with `wait_ms = 0` is answered within this time.
 const DECISION_TIMEOUT: TrueTime = 450 * MS;
 

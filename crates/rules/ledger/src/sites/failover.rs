@@ -357,6 +357,7 @@ impl Ledger {
     }
 
     /// Whether all units of the set are in the reserves of its pools, or idle at the home of a resident set.
+    /// None count as back while a node may still report an activation of the set.
     fn are_all_units_back(&self, name: &SetName) -> bool {
         let resident = self.sets.get(name).filter(|set| set.is_resident_backup());
         if resident.is_some_and(|set| self.may_hear_of_activation(set)) {

@@ -96,7 +96,9 @@ impl SimWorld {
                 (own_units_since, obstacle) = (None, Excuse::UnitsCannotLeave);
             }
         }
-        if own_units_since.is_some() && self.may_have_lost_units(call) {
+        // No delayed renewal can take units that their node still withholds.
+        if own_units_since.is_some_and(|since| since <= self.now) && self.may_have_lost_units(call)
+        {
             (own_units_since, obstacle) = (None, Excuse::DelayedRenewal);
         }
         let site = &self.machines[machine].site;

@@ -145,10 +145,8 @@ impl LostCall {
             return Ok(Excuse::TooSlow);
         }
         let may_stand = |obstacle: &Excuse| {
-            // A delayed renewal is the obstacle on record, even if an autonomy withholds the units anyway.
-            let may_be_autonomy =
-                matches!(obstacle, Excuse::FormerNodeMayGrant | Excuse::DelayedRenewal);
-            *obstacle == Excuse::UnitsCannotLeave || (may_be_autonomy && self.has_autonomy)
+            *obstacle == Excuse::UnitsCannotLeave
+                || (*obstacle == Excuse::FormerNodeMayGrant && self.has_autonomy)
         };
         // A lost message can leave the other nodes without a chance for a moment.
         let withheld = self.chances.is_empty().then_some(Excuse::FormerNodeMayGrant);

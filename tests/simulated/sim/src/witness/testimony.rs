@@ -1,4 +1,5 @@
-//! What the engines saw or missed, in true time. Nothing here comes from a node. Each call needs one unit.
+//! What the engines saw, and the grants that a scene kept from them, in true time. Nothing here comes
+//! from a node's reports. Each call needs one unit.
 
 use std::ops::{Range, RangeInclusive};
 
