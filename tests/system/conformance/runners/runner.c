@@ -80,9 +80,19 @@ static void on_answer(void *user, lh_license *license, const lh_error *error) {
     pthread_mutex_unlock(&lock);
 }
 
-static void dispatch(int wait_ms) {
+static void await_callbacks(void) {
     struct pollfd events = {lh_client_event_fd(client), POLLIN, 0};
-    if (poll(&events, 1, wait_ms) == 1) lh_client_dispatch(client, 0, NULL);
+    if (poll(&events, 1, -1) == 1) lh_client_dispatch(client, 0, NULL);
+}
+
+/* The event loop: it runs callbacks until standard input is readable. */
+static void await_command(void) {
+    struct pollfd sources[] = {{STDIN_FILENO, POLLIN, 0}, {lh_client_event_fd(client), POLLIN, 0}};
+    do {
+        poll(sources, 2, -1);
+        /* The descriptor of a closed client is readable for ever. */
+        if (sources[1].revents != 0 && lh_client_dispatch(client, 0, NULL) != LH_OK) return;
+    } while (sources[0].revents == 0);
 }
 
 static call *named(const char *name) {
@@ -163,7 +173,7 @@ static lh_status check_out(call *it, char *text, const char *tenant, bool blocks
 }
 
 static lh_status answer(call *it, lh_error *error) {
-    while (uses_event_loop && !it->is_answered) dispatch(-1);
+    while (uses_event_loop && !it->is_answered) await_callbacks();
     pthread_mutex_lock(&lock);
     while (!it->is_answered) pthread_cond_wait(&answered, &lock);
     pthread_mutex_unlock(&lock);
@@ -282,18 +292,20 @@ static lh_status act(char **words, lh_error *error) {
 
 int main(int count, char **arguments) {
     uses_event_loop = count > 1 && strcmp(arguments[1], "event-loop") == 0;
+    /* `poll` does not see a command that is in the buffer already. */
+    setvbuf(stdin, NULL, _IONBF, 0);
     char line[4096];
     while (fgets(line, sizeof line, stdin) != NULL) {
         cut(line, '\n');
         char *words[WORDS_MAX] = {line};
         for (int at = 1; at < WORDS_MAX && words[at - 1]; at++) words[at] = cut(words[at - 1], ' ');
-        if (uses_event_loop) dispatch(0);
         lh_error error;
         if (!print_answer(words)) {
             if (act(words, &error) != LH_OK) print_failure(&error);
             else puts(IS("checkout") || IS("answer") ? "granted" : "ok");
         }
         fflush(stdout);
+        if (uses_event_loop) await_command();
     }
     lh_client_free(client);
     for (call *it = calls; it->name[0] != '\0'; it++) lh_license_free(it->license);
