@@ -8,7 +8,7 @@
 //!   or the leader could not be reached. Or its node has restarted, and renews it on unlimited units
 //!   without a lease. This lasts until the call's node has told the leader.
 //! * The call runs under a failed lease of a site whose backup set is active, and that set has a
-//!   feature of the cap.
+//!   feature of the cap. If the node's next lease inherits the call, this lasts until it has told the leader.
 //!
 //! Both end for a granting node when it receives a later state of the ledger. A call that needs no permits is judged
 //! only against the others of its node.
@@ -102,14 +102,18 @@ impl SimWorld {
         }
     }
 
-    /// Records a renewal that has moved a call to another lease without its licenses.
+    /// Records a renewal that has moved a call to another lease without its licenses, or has let the
+    /// next lease of a failed node inherit a call whose permits do not count.
     pub(super) fn record_substitution(&mut self, presented: &[u8], new: &Receipt) {
-        let has_moved = self.receipt_keys.open(presented).is_ok_and(|old| old.epoch != new.epoch);
+        let Ok(old) = self.receipt_keys.open(presented) else { return };
+        let covered_until = self.tenants.promises.covered_until.get(&old.epoch);
+        let is_inherited_uncounted =
+            old.node == new.node && covered_until == Some(&self.raft.ledger.version());
         let has_other_licenses = new.lines.iter().any(|line| {
             self.raft.ledger.allocation(line.allocation).is_some_and(|held| held.bound.is_none())
         });
-        if has_moved
-            && has_other_licenses
+        if old.epoch != new.epoch
+            && (has_other_licenses || is_inherited_uncounted)
             && let Some(call) = self.tenants.calls.get_mut(&new.checkout)
         {
             call.exceptions.unreported_in = Some(new.epoch);
