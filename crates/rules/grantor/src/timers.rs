@@ -8,6 +8,8 @@ use crate::Grantor;
 enum Timer {
     /// A heartbeat, or another request for a lease.
     Lease,
+    /// The activity log notes the end of the lease before other nodes can count this one's calls.
+    LeaseEnd,
     /// The operation in flight is resent, or the leader is polled for waiting requests.
     Operation,
     Merge,
@@ -28,8 +30,9 @@ enum Timer {
 }
 
 impl Timer {
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 12] = [
         Self::Lease,
+        Self::LeaseEnd,
         Self::Operation,
         Self::Merge,
         Self::PermitReturn,
@@ -56,6 +59,9 @@ impl Grantor {
     fn deadline(&self, timer: Timer, may_send: bool) -> Option<Moment> {
         match timer {
             Timer::Lease => Some(self.lease.next_wake()),
+            Timer::LeaseEnd => {
+                self.lease.grant_until().filter(|_| self.observed.activity.is_leased())
+            }
             Timer::Operation => self.operations.next_wake(may_send && self.queue.len() > 0),
             Timer::Merge if may_send => self.merges.next_wake(),
             Timer::PermitReturn if may_send => self.tenants.permits.next_wake(),

@@ -227,6 +227,10 @@ impl ActivityLog {
         page
     }
 
+    pub(crate) fn is_leased(&self) -> bool {
+        self.standing.is_leased
+    }
+
     pub(crate) fn serving_since(&self) -> Option<Moment> {
         let Service::Running { began_at, .. } = self.service else { return None };
         Some(began_at)

@@ -6,6 +6,8 @@ use leasehold_ledger::id::{ClientId, Epoch};
 use leasehold_ledger::policy::CallTag;
 use leasehold_ledger::time::Moment;
 
+use crate::calls::checkout_table::Checkout;
+use crate::calls::states::CheckoutState;
 use crate::receipt::ReceiptLines;
 use crate::{EngineSlot, Grantor};
 
@@ -48,8 +50,9 @@ impl Grantor {
     pub fn read_checkout_page(&self, now: Moment, from: usize) -> CheckoutPage {
         let clock_ms = self.tenants.ledger_clock.read(now).unwrap_or(0);
         let (records, next) = self.checkouts.page(from, MAX_RECORDS_PER_PAGE);
-        let running = records.filter(|checkout| checkout.usage.is_in_use());
-        let checkouts = running.map(|checkout| RunningCheckout {
+        let (running, held_back): (Vec<_>, Vec<_>) =
+            records.partition(|checkout| checkout.usage.is_in_use());
+        let checkouts = running.into_iter().map(|checkout| RunningCheckout {
             client: checkout.origin.client,
             engine: checkout.origin.engine,
             lines: checkout.lines.clone(),
@@ -60,7 +63,15 @@ impl Grantor {
                 .since(checkout.issued_at)
                 .max(checkout.origin.tag.age_ms(clock_ms).unwrap_or(0)),
         });
-        let has_moving_calls = self.moves.len() > 0 || self.outgoing_moves.has_departing();
+        // Only its first renewal shows whether an engine uses a late arrival, or which of two grants.
+        let may_be_used = |checkout: &Checkout| {
+            checkout.state == CheckoutState::Running
+                && checkout.renewed_at == checkout.issued_at
+                && now.since(checkout.issued_at) < u64::from(checkout.ttl_ms) / 2
+        };
+        let has_moving_calls = self.moves.len() > 0
+            || self.outgoing_moves.has_departing()
+            || held_back.into_iter().any(may_be_used);
         CheckoutPage {
             checkouts: checkouts.collect(),
             next,

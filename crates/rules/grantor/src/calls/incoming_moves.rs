@@ -137,9 +137,14 @@ impl Grantor {
         receipt.node != self.config.node
             && !self.unlimited.autonomy.view.site_nodes.contains(&receipt.node)
             && self.moves.source_node(receipt.node).epoch.is_some()
-            && (1..self.catalog.timings().checkout_ttl_ms / 2).contains(&age_ms)
+            && !self.is_overdue(age_ms)
             && self.lease.has_leader(now.steady, self.catalog.timings())
             && receipt.lines.iter().any(belongs_elsewhere)
+    }
+
+    /// Whether a receipt of this age may be in the second half of its lifetime. 0: the age is unknown.
+    pub(super) fn is_overdue(&self, age_ms: u64) -> bool {
+        !(1..self.catalog.timings().checkout_ttl_ms / 2).contains(&age_ms)
     }
 
     /// Creates a move for this checkout. Returns `false` if there already is one.
@@ -454,9 +459,10 @@ impl Grantor {
                 origin.tag = self.complete_tag(now.steady, origin.client, tag);
             }
             self.observe_takeover(now.steady, id);
-            let has_call_ended =
-                self.moves.get(id).is_some_and(|checkout_move| checkout_move.has_call_ended);
-            let usage = if has_call_ended { CheckoutUsage::HeldBack } else { CheckoutUsage::InUse };
+            // If the move has timed out, only the next renewal shows that the call still runs.
+            let is_running =
+                self.moves.get(id).is_some_and(|checkout_move| !checkout_move.has_call_ended);
+            let usage = if is_running { CheckoutUsage::InUse } else { CheckoutUsage::HeldBack };
             self.record_checkout(now, id, origin, lines.clone(), usage, 0);
         }
         self.review_permits_of(now.steady, id);

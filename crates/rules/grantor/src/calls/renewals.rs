@@ -3,6 +3,7 @@
 
 use leasehold_ledger::id::{ClientId, RequestId};
 use leasehold_ledger::time::{Moment, Now};
+use leasehold_messages::activity::Activity;
 use leasehold_messages::{DenialKind, ResponseTicket};
 
 use crate::calls::states::{CheckoutState, Situation};
@@ -269,6 +270,12 @@ impl Grantor {
             if lacks_engine {
                 self.checkouts.set_engine(presented.checkout, engine);
             }
+        }
+        if !is_in_use && !was_elsewhere && presented.node != node {
+            // The units arrived while no renewal waited.
+            let takeover =
+                Activity::TakenOver { checkout: presented.checkout, from: presented.node };
+            self.observed.activity.push(now.steady, takeover);
         }
         if !is_in_use || was_elsewhere {
             self.count_renewed(

@@ -51,7 +51,7 @@ pub(crate) enum CheckoutState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CheckoutUsage {
     InUse,
-    /// The checkout is leaving, or its engine's deadline has passed.
+    /// The checkout is leaving, has arrived while no renewal waited, or its engine's deadline has passed.
     HeldBack,
     /// The call runs on other units at another node.
     ContinuedElsewhere,

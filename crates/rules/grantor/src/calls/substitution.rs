@@ -62,12 +62,11 @@ impl Grantor {
         if self.moves.get(id).is_some_and(|checkout_move| checkout_move.has_call_ended) {
             return self.abort_move(id, &DenialKind::ReceiptExpired.into());
         }
-        if self.outgoing_moves.departed.contains(id) && self.unlimited.autonomy.isolation.is_none()
-        {
+        if self.outgoing_moves.departed.contains(id) && !self.is_last_resort(id) {
             // The checkout ran here on some allocation A, and recently moved to node X. So the
             // ledger redirects this checkout from A to X. The substitute units might come from A
             // again, and the ledger would then wrongly redirect the new receipt to X, too.
-            // That could only cost the call, so a node takes the risk if X may be dead and no leader can help.
+            // That could only cost the call, so a node takes the risk if nothing else may save it.
             self.abort_move(id, &DenialKind::NotReady.into());
             return;
         }
@@ -95,6 +94,13 @@ impl Grantor {
         self.enqueue_substitute(&substitute);
         self.moves
             .set_phase(id, MovePhase::AwaitingSubstitute { substitute, from: source, reclaimable });
+    }
+
+    /// Whether no leader can help a moving call, and its renewal is overdue. A node that has just
+    /// started is isolated, too, and may get the late copy of a renewal that another has answered.
+    fn is_last_resort(&self, id: CheckoutId) -> bool {
+        self.unlimited.autonomy.isolation.is_some()
+            && self.moves.get(id).is_some_and(|waiting| self.is_overdue(waiting.age_ms))
     }
 
     /// Whether a move goes without a substitute for now, although its old node does not respond.

@@ -11,7 +11,9 @@ use leasehold_messages::activity::{
 };
 use leasehold_types::limits::FEATURES_PER_CHECKOUT_MAX;
 
+use super::claims::with_call_at_node_2;
 use super::harness::*;
+use super::slow_moves::renew_in_vain;
 use crate::message::{CheckoutItem, GrantorResponse};
 use crate::{EngineKey, EngineSlot};
 
@@ -124,6 +126,48 @@ fn a_missed_grant_is_in_use_if_its_engine_comes_back_for_it_right_after_a_denial
     let stale_copies = vec![StaleCopy { checkout, continued_at: NodeId(2), ago_ms: 2_996 }];
     read_activity(&mut fixture, ActivityRequest { stale_copies, ..Default::default() });
     assert_eq!(use_of(&fixture), (1, 0, 1));
+}
+
+#[test]
+fn the_list_may_lack_a_call_until_a_renewal_has_shown_which_of_two_grants_its_engine_uses() {
+    let mut fixture = grantor_with_units(9);
+    let checkout = decode_receipt(&fixture.expect_granted(1, &[("cpa", 1)])).checkout;
+    fixture.advance(3_000);
+    let stale_copies = vec![StaleCopy { checkout, continued_at: NodeId(2), ago_ms: 2_000 }];
+    read_activity(&mut fixture, ActivityRequest { stale_copies, ..Default::default() });
+    for may_lack_calls in [true, false] {
+        let page = fixture.grantor.read_checkout_page(fixture.now().steady, 0);
+        assert_eq!((page.checkouts.len(), page.has_moving_calls), (0, may_lack_calls));
+        fixture.advance(12_000);
+    }
+}
+
+#[test]
+fn units_that_arrive_after_their_renewal_was_denied_are_in_use_only_with_the_next_one() {
+    let (mut fixture, receipt) = with_call_at_node_2();
+    fixture.freeze(2);
+    fixture.advance(AFTER_HEARTBEAT_MS);
+    renew_in_vain(&mut fixture, &receipt);
+    fixture.is_connected = true;
+    fixture.deliver_operation(&fixture.unanswered_operation());
+    assert_eq!(use_of(&fixture), (0, 1, 0));
+    fixture.renew(&receipt, 12_000);
+    assert_eq!(use_of(&fixture), (1, 0, 1));
+    let checkout = decode_receipt(&receipt).checkout;
+    let takeover = Activity::TakenOver { checkout, from: NodeId(2) };
+    assert!(read_activity(&mut fixture, ActivityRequest::default()).contains(&takeover));
+}
+
+#[test]
+fn the_log_has_the_end_of_a_lease_at_its_moment() {
+    let mut fixture = grantor_with_units(9);
+    fixture.is_connected = false;
+    let grant_until = fixture.grantor.status().grant_until.unwrap();
+    fixture.advance(AFTER_LEASE_MS);
+    let request = ActivityRequest::default();
+    let page = fixture.grantor.read_activity(fixture.now(), ProcessId::default(), request);
+    let lapse = (grant_until.0, Activity::Standing(Default::default()));
+    assert_eq!(page.entries.last(), Some(&lapse));
 }
 
 #[test]

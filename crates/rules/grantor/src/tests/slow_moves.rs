@@ -17,7 +17,7 @@ use crate::receipt::ReceiptLine;
 const SLOW_COMMIT_MS: u64 = 1_500;
 
 /// Renews while commits are slow, until the renewal is denied.
-fn renew_in_vain(fixture: &mut GrantorFixture, receipt: &[u8]) {
+pub(super) fn renew_in_vain(fixture: &mut GrantorFixture, receipt: &[u8]) {
     fixture.is_connected = false;
     let renewal = fixture.renew(receipt, 10_000);
     fixture.advance(SLOW_COMMIT_MS);
@@ -155,6 +155,28 @@ fn a_call_keeps_its_unlimited_unit_if_its_node_crashes_before_the_commit_of_its_
     fixture.advance(3 * AFTER_HEARTBEAT_MS);
     let renewal = fixture.renew(&receipt, 10_000);
     assert!(matches!(fixture.answer(renewal), Some(GrantorResponse::Renewed { .. })));
+}
+
+/// Regression: the late copy of a renewal got a substitute, whose receipt the ledger led astray.
+#[test]
+fn an_isolated_node_takes_a_call_back_only_if_its_renewal_is_overdue() {
+    let mut fixture = home_fixture_with(vec![production_set("eastern", &[("cpa", 4)])]);
+    fixture.replica.ledger = at_claims_level(fixture.replica.ledger.clone());
+    make_unlimited(&mut fixture);
+    let receipt = fixture.expect_granted(1, &[("cpa", 1)]);
+    open_next_lease(&mut fixture.replica.ledger, 2, 9);
+    fixture.hand_over(&receipt, 2);
+    let allocation = fixture.replica.ledger.view(NodeId(2)).allocations[0].allocation;
+    let lines = [ReceiptLine { pool: FIRST_POOL, allocation, units: 1.into() }];
+    let epoch = newest_epoch(&fixture.replica.ledger, 2);
+    let moved = receipt_after_move(&decode_receipt(&receipt), NodeId(2), epoch, &lines);
+
+    fixture.is_connected = false;
+    fixture.advance(AFTER_LEASE_MS);
+    let timely = fixture.renew(&moved, 10_000);
+    assert_eq!(fixture.expect_denial(timely).reason, DenialKind::NotReady);
+    let overdue = fixture.renew(&moved, 15_000);
+    assert!(matches!(fixture.answer(overdue), Some(GrantorResponse::Renewed { .. })));
 }
 
 /// A drained node empties its record before the ledger ends its lease, and may stop in between.

@@ -98,13 +98,13 @@ impl ClusterReports {
         let mut holders = BTreeMap::new();
         // Otherwise `leasehold who` warns that calls may be missing.
         let mut is_complete = true;
-        for node in &cluster.machines {
+        for (machine, node) in cluster.machines.iter().enumerate() {
             is_complete &= node.is_connected();
             let Some(grantor) = node.grantor.as_ref().filter(|_| node.is_connected()) else {
                 continue;
             };
             // The calls of these engines fit on one page. Their ages are not judged here.
-            let page = grantor.read_checkout_page(Default::default(), 0);
+            let page = grantor.read_checkout_page(cluster.now_at(machine).steady, 0);
             is_complete &= !cluster.replica.ledger.may_have_unlisted_calls(node.id, page.epoch);
             is_complete &= !page.has_moving_calls;
             for checkout in page.checkouts {
