@@ -294,6 +294,16 @@ impl SimWorld {
                     FinalCheckStep::RequestAllFree { pass },
                 );
             }
+            // While another site's backup set is active, a caller is sent there, and does not wait for
+            // a unit that is just being returned.
+            EngineStage::Idle { .. } if self.is_backup_active() && !self.has_asked_again => {
+                self.has_asked_again = true;
+                self.event_counts.count("a request for all free units was referred");
+                self.schedule_final_check(
+                    self.now + SECOND,
+                    FinalCheckStep::RequestAllFree { pass },
+                );
+            }
             EngineStage::Idle { .. } | EngineStage::Requesting(_) => {
                 self.record_violation("units are free, but a node can't draw them".to_owned());
                 self.finish_pass(pass);

@@ -411,7 +411,11 @@ impl SimWorld {
             if allocation.pool.is_part() && owner != Some(received.tenant) {
                 continue;
             }
-            let is_open = ledger.sets().check_draw(&pool.spec, site).is_ok()
+            // A reservation may have closed the pool in an earlier version of the ledger.
+            let is_divided =
+                ledger.reserved_parts().range(allocation.pool.whole().parts()).next().is_some();
+            let is_open = (!is_divided || state.grantor.synced_version() == ledger.version())
+                && ledger.sets().check_draw(&pool.spec, site).is_ok()
                 && !view.overdrawn.contains(&allocation.pool)
                 && self.pool_closed_until.get(&allocation.pool.whole())
                     <= Some(&state.grantor.synced_version());
@@ -457,6 +461,8 @@ impl SimWorld {
         let Ok(receipt) = self.receipt_keys.open(receipt) else { return };
         let machine = self.processes[process].machine;
         let Some(ready_since) = self.ready_since(machine) else { return };
+        // A heartbeat, which is not recorded, may have activated a backup set.
+        self.record_closed_pools();
         for line in receipt.lines.iter() {
             let Some(closed_since) = self.pool_closed_since.get(&line.pool.whole()).copied() else {
                 continue;

@@ -100,6 +100,8 @@ pub(crate) struct SimWorld {
     pub(crate) drawable_pools_at_request: usize,
     /// Whether running calls were being switched to other pools at that time.
     pub(crate) was_switching_at_request: bool,
+    /// Whether it has asked a second time because a backup set was active.
+    pub(crate) has_asked_again: bool,
     /// When an engine last got a grant that it neither uses nor gives back.
     pub(crate) grant_abandoned_at: TrueTime,
     pub(crate) tenants: TenantOracle,
@@ -200,6 +202,7 @@ impl SimWorld {
             pool_closed_until: BTreeMap::new(),
             drawable_pools_at_request: 0,
             was_switching_at_request: false,
+            has_asked_again: false,
             grant_abandoned_at: 0,
             tenants: TenantOracle::new(seed),
             two_sites: TwoSiteOracle::default(),

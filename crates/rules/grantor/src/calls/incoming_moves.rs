@@ -489,10 +489,12 @@ impl Grantor {
         let right = self.granting_right(now);
         // The move's own copy of the receipt may name only the lines that were missing.
         let presented = self.catalog.receipt_keys.open(&checkout_move.receipt_bytes);
-        let is_whole = presented.is_ok_and(|receipt| !self.would_shrink(&receipt.lines, lines));
+        let presented = presented.ok().filter(|whole| !self.would_shrink(&whole.lines, lines));
         let denial_reason = match right {
             GrantingRight::Denied(reason) => Some(reason),
-            _ if !is_whole || self.is_reclaimed_in_error(&checkout_move.receipt, lines) => {
+            _ if presented.is_none()
+                || self.is_reclaimed_in_error(&checkout_move.receipt, lines) =>
+            {
                 Some(DenialKind::NotReady)
             }
             GrantingRight::Leased | GrantingRight::Isolated { .. } => {
@@ -501,7 +503,7 @@ impl Grantor {
         };
         // An eviction may have been ordered during the move.
         let eviction =
-            self.eviction_denial(now.steady, checkout_move.engine, &checkout_move.receipt);
+            presented.and_then(|it| self.eviction_denial(now.steady, checkout_move.engine, &it));
         if let Some(denial) = denial_reason.map(Denial::from).or(eviction) {
             checkout_move.tickets.into_iter().for_each(|ticket| self.deny(ticket, denial.clone()));
             return;

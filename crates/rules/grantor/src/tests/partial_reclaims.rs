@@ -1,6 +1,9 @@
 //! Tests of calls of which a node holds only some units: see `calls/partial_reclaims.rs`.
 
+use leasehold_ledger::TenantCommand;
+use leasehold_ledger::command::Command;
 use leasehold_ledger::id::{NodeId, PoolId};
+use leasehold_ledger::policy::{EvictionFilter, PolicyRule};
 use leasehold_ledger::testing::fixture::*;
 use leasehold_messages::DenialKind;
 
@@ -16,6 +19,9 @@ const SLOW_COMMIT_MS: u64 = 2_000;
 /// here is about to expire, and the leader has just stopped answering. The receipt is from node 2.
 fn partly_frozen_call() -> (GrantorFixture, Vec<u8>) {
     let mut fixture = home_fixture();
+    fixture.replica.ledger = at_tenants_level(fixture.replica.ledger.clone());
+    fixture.deliver_catalog();
+    fixture.advance(AFTER_HEARTBEAT_MS);
     let receipt = decode_receipt(&fixture.expect_granted(1, &[("cpa", 1), ("asr.tier1", 1)]));
     fixture.is_connected = false;
     fixture.advance(AFTER_LEASE_MS);
@@ -118,4 +124,22 @@ fn a_returning_call_gets_a_substitute_for_frozen_units_that_were_released() {
     fixture.is_connected = true;
     let renewal = fixture.renew(&receipt, 10_000);
     assert!(matches!(fixture.answer(renewal), Some(GrantorResponse::Renewed { .. })));
+}
+
+#[test]
+fn an_eviction_during_a_reclaim_may_name_a_feature_that_was_not_missing() {
+    let (mut fixture, receipt) = partly_frozen_call();
+    let renewal = fixture.renew(&receipt, 10_000);
+    let filter = EvictionFilter {
+        client: None,
+        tenant: None,
+        features: Some("cpa".parse().unwrap()),
+        started_by_s: decode_receipt(&receipt).tag.started_s,
+        engine: Default::default(),
+    };
+    let evict = TenantCommand::Evict { filter, calls: Default::default() };
+    apply_ok(&mut fixture.replica.ledger, &Command::Tenants(evict));
+    fixture.deliver_catalog();
+    fixture.deliver_operation(&fixture.unanswered_operation());
+    assert_eq!(fixture.expect_denial(renewal).rule, Some(PolicyRule::Evicted));
 }

@@ -38,6 +38,7 @@
 //! then deletes the record #1 → #3 with `Forget`, once the receipts that name #1 have expired.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::successors;
 
 use leasehold_types::limits::LINES_PER_RECEIPT_MAX;
 use serde::{Deserialize, Serialize, Serializer};
@@ -47,7 +48,10 @@ use crate::command::{ActionOutcome, ActionRefusal, AllocationLine};
 use crate::id::{AllocationId, CheckoutId, NodeId};
 use crate::policy::CallTag;
 use crate::units::Units;
-use crate::{Allocation, AllocationState, CheckoutBinding, FrozenLease, Ledger};
+use crate::{Allocation, AllocationState, CheckoutBinding, FrozenLease, Ledger, Level};
+
+/// From this format level on, a forwarding record expires with the records that it leads to.
+const EXPIRING_RECORDS_LEVEL: Level = Level(5);
 
 /// The forwarding records of all checkouts that moved out of an allocation.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -323,6 +327,7 @@ impl Ledger {
     }
 
     fn remove_forwarding_record(&mut self, from: AllocationId, checkout: CheckoutId) {
+        self.expire_records_leading_to(from);
         self.forwarding.remove(from, checkout);
         // A bound allocation without units existed only for its forwarding record.
         let is_obsolete = self
@@ -331,6 +336,26 @@ impl Ledger {
             .is_some_and(|allocation| allocation.bound.is_some() && allocation.units.is_zero());
         if is_obsolete {
             self.allocations.remove(from);
+        }
+    }
+
+    /// Call this when all receipts that name the bound allocation `id` have expired. Its checkout's
+    /// earlier receipts have, too, so the first record of the way here goes. A node that restarts keeps
+    /// that record for longer, and may have granted the call a substitute from the same allocation.
+    /// The way would then end in nothing, as if the call had ended.
+    pub(crate) fn expire_records_leading_to(&mut self, id: AllocationId) {
+        let bound = self.allocations.get(id).and_then(|allocation| allocation.bound);
+        let Some(CheckoutBinding { checkout, .. }) =
+            bound.filter(|_| self.level >= EXPIRING_RECORDS_LEVEL)
+        else {
+            return;
+        };
+        for source in self.forwarding.sources_of(checkout) {
+            let is_first = self.allocations.get(source).is_some_and(|from| from.bound.is_none());
+            let mut way = successors(Some(source), |at| self.forwarding.get(*at, checkout));
+            if is_first && way.any(|at| at == id) {
+                self.forwarding.remove(source, checkout);
+            }
         }
     }
 

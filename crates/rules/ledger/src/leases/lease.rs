@@ -404,6 +404,7 @@ impl Ledger {
             if !has_lease_ended {
                 continue;
             }
+            self.expire_records_leading_to(*id);
             let Some(allocation) = self.allocations.remove(*id) else { continue };
             self.forwarding.remove_all_from(*id);
             self.add_to_reserve(allocation.pool, allocation.units);

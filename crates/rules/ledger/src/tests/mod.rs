@@ -19,6 +19,7 @@ mod autonomy;
 mod clones;
 mod events;
 mod failover;
+mod forwarding;
 mod model;
 mod outcomes;
 mod recovery;

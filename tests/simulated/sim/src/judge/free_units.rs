@@ -11,7 +11,7 @@ use leasehold_messages::FeatureUnits;
 use leasehold_types::entitlement::SetKind;
 
 use super::core_callers::is_for_site;
-use crate::clock::TrueTime;
+use crate::clock::{SECOND, TrueTime};
 use crate::engine::{EngineRpc, LicensedCall};
 use crate::event::MachineIndex;
 use crate::world::SimWorld;
@@ -93,7 +93,10 @@ impl SimWorld {
         }
         let has_old_terms = self.judge.terms_changed_at + self.license_time() / 2 <= self.now;
         let is_free = granted_at == Some(machine) && has_old_terms;
-        let is_isolated = self.plan.loses_site && self.is_healed && self.raft.leader.is_none();
+        // Until its next heartbeat fails, a node may give a unit to a caller who waited at another one.
+        let is_isolated = self.plan.loses_site
+            && self.plan.heal_at + SECOND <= rpc.sent_at
+            && self.raft.leader.is_none();
         let (ledger, site) = (&self.raft.ledger, &self.machines[machine].site);
         for line in receipt.lines.iter() {
             let Some(Pool { spec, .. }) = ledger.pools().get(&line.pool.whole()) else { continue };

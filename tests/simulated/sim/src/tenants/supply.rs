@@ -135,7 +135,7 @@ impl SimWorld {
         let mut caps = policy.caps().iter().filter(|(_, cap)| cap.tenant == request.tenant);
         let has_permits = caps.all(|(pool, cap)| {
             let free = report.policy.free.get(pool).filter(|_| !overdrawn.contains(pool));
-            units_under(cap, &request.lines) <= free.copied().unwrap_or(0)
+            units_under(cap, &request.lines) <= free.copied().unwrap_or(0).min(cap.units.get())
         });
         has_permits
             && policy.may_act_for(request.client, request.tenant)
