@@ -333,6 +333,14 @@ impl SimWorld {
         self.plan_return(engine, rpc);
         let state = &mut self.engines[engine];
         match &mut state.stage {
+            // The later renewal's deadline would not hold for this receipt.
+            EngineStage::Licensed(licensed)
+                if licensed.receipt == sent_receipt
+                    && new_receipt.is_some()
+                    && rpc.sent < licensed.sent =>
+            {
+                self.event_counts.count("late renewal that a later one has overtaken");
+            }
             EngineStage::Licensed(licensed)
                 if licensed.receipt == sent_receipt && moment < licensed.valid_until =>
             {
