@@ -269,11 +269,7 @@ impl Grantor {
             ActionOutcome::Refused(ActionRefusal::Isolated) => {
                 self.abort_move(id, &DenialKind::NotReady.into());
             }
-            // The lines are those of this node's record. The engine's receipt may name others, which are valid.
-            ActionOutcome::Refused(_)
-                if self.moves.get(id).is_some_and(|waiting| waiting.is_partly_here)
-                    && !self.has_pending_checkin(id) =>
-            {
+            ActionOutcome::Refused(refusal) if self.may_run_despite(id, refusal) => {
                 self.start_substitution(id, None);
             }
             ActionOutcome::Refused(_) => self.finish_move_as_ended(now, id),

@@ -15,6 +15,7 @@
 
 use std::collections::BTreeMap;
 
+use leasehold_ledger::command::ActionRefusal;
 use leasehold_ledger::id::{AllocationId, CheckoutId, FeatureId, PoolId, TenantId};
 use leasehold_ledger::time::{Moment, Now};
 use leasehold_messages::{Denial, DenialKind, FeatureUnits};
@@ -94,6 +95,18 @@ impl Grantor {
         self.enqueue_substitute(&substitute);
         self.moves
             .set_phase(id, MovePhase::AwaitingSubstitute { substitute, from: source, reclaimable });
+    }
+
+    /// Whether a moving call may still run, although the ledger has found no units for it.
+    pub(crate) fn may_run_despite(&self, id: CheckoutId, refusal: &ActionRefusal) -> bool {
+        let Some(waiting) = self.moves.get(id).filter(|waiting| waiting.checkin.is_none()) else {
+            return false;
+        };
+        // The ledger may have followed the receipt of a last resort to the copy that the call had left.
+        let may_be_misled = *refusal == ActionRefusal::CheckoutEnded
+            && waiting.receipt.lines.iter().any(|line| self.catalog.are_unlimited(&[*line]));
+        // If the lines are those of this node's record, the engine's receipt may name others, which are valid.
+        waiting.is_partly_here || may_be_misled
     }
 
     /// Whether no leader can help a moving call, and its renewal is overdue. A node that has just

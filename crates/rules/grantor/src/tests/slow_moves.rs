@@ -179,6 +179,34 @@ fn an_isolated_node_takes_a_call_back_only_if_its_renewal_is_overdue() {
     assert!(matches!(fixture.answer(overdue), Some(GrantorResponse::Renewed { .. })));
 }
 
+/// The ledger can't tell such a receipt from an old one of a call that has ended.
+#[test]
+fn a_call_on_unlimited_units_gets_a_substitute_if_only_the_copy_that_it_left_has_ended() {
+    for is_unlimited in [true, false] {
+        let mut fixture =
+            GrantorFixture::with_lease(vec![production_set("eastern", &[("cpa", 9)])]);
+        fixture.replica.ledger = at_claims_level(fixture.replica.ledger.clone());
+        let allocation = fixture.draw_at(2, FIRST_POOL, 1);
+        fixture.draw_at(3, FIRST_POOL, 1);
+        let lines = [ReceiptLine { pool: FIRST_POOL, allocation, units: 1.into() }];
+        let ledger = &mut fixture.replica.ledger;
+        let receipt = make_receipt(2, newest_epoch(ledger, 2), 1, &lines);
+        let checkout = decode_receipt(&receipt).checkout;
+        let lines = to_allocation_lines(&lines);
+        let moved =
+            AllocationAction::HandOver { checkout, to: NodeId(3), lines, tag: Default::default() };
+        apply_next_operation(ledger, 2, &[moved]);
+        let allocation = ledger.view(NodeId(3)).allocations.last().unwrap().allocation;
+        apply_next_operation(ledger, 3, &[AllocationAction::Release { allocation }]);
+        if is_unlimited {
+            make_unlimited(&mut fixture);
+        }
+        let renewal = fixture.renew(&receipt, 10_000);
+        let is_renewed = matches!(fixture.answer(renewal), Some(GrantorResponse::Renewed { .. }));
+        assert_eq!(is_renewed, is_unlimited);
+    }
+}
+
 /// A drained node empties its record before the ledger ends its lease, and may stop in between.
 #[test]
 fn a_call_that_had_moved_here_keeps_its_unlimited_unit_although_the_record_is_empty() {
