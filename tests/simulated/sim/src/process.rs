@@ -529,6 +529,7 @@ impl SimWorld {
             }
             SimReplyTo::Engine { engine, rpc_id } => {
                 if let GrantorResponse::Denied(denial) = &answer {
+                    self.record_denied(process, &received);
                     if denial.reason == DenialKind::CutOff {
                         self.check_isolated_denial(process, &received);
                     }

@@ -39,6 +39,8 @@ pub(crate) struct FairnessTracker {
     open_since: BTreeMap<(SiteName, PoolId), TrueTime>,
     /// When the first request in a node's queue was overtaken by a request at another node.
     overtaken_at: BTreeMap<(ProcessIndex, ResponseTicket), TrueTime>,
+    /// For each process and feature: when the oldest request was last denied, and when it had arrived.
+    last_denied: BTreeMap<(ProcessIndex, FeatureId), (TrueTime, TrueTime)>,
     /// For each process and feature: when a request was last served, and when the oldest request
     /// for that feature had arrived.
     last_served: BTreeMap<(ProcessIndex, FeatureId), (TrueTime, TrueTime)>,
@@ -253,8 +255,25 @@ impl SimWorld {
         {
             oldest = oldest.min(oldest_then);
         }
+        // The unit may have been on its way to an older request, whose time has just run out.
+        if let Some(&(denied_at, received_at)) = self.fairness.last_denied.get(&key)
+            && self.now <= denied_at + self.plan.network.round_trip_time()
+        {
+            oldest = oldest.min(received_at);
+        }
         self.fairness.last_served.insert(key, (self.now, oldest));
         oldest
+    }
+
+    pub(crate) fn record_denied(&mut self, process: ProcessIndex, denied: &ReceivedRequest) {
+        let recently = self.now.saturating_sub(self.plan.network.round_trip_time());
+        for line in &denied.lines {
+            let last =
+                self.fairness.last_denied.entry((process, line.feature.clone())).or_default();
+            if last.0 < recently || denied.received_at < last.1 {
+                *last = (self.now, denied.received_at);
+            }
+        }
     }
 
     /// Whether a new request at this node could have got these units: its site may draw them, a
