@@ -61,6 +61,10 @@ pub struct NodeView {
     /// Pools of which nodes hold too many units, because the vendor or the policy has reduced them.
     /// The node grants no more units of them, and returns free ones.
     pub overdrawn: Vec<PoolId>,
+    /// How many license units too many the nodes hold of those pools. A node that is cut off can't
+    /// return them, so it keeps that many free, and grants the rest. Older leaders don't say.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub excess: BTreeMap<PoolId, u64>,
     /// The version of the catalog that belongs to this view.
     pub catalog_version: u64,
     /// A copy of [`Catalog::wait_timings`], because the view may arrive before its catalog.
@@ -203,6 +207,7 @@ impl Ledger {
             allocations,
             removed,
             overdrawn: self.overdrawn_pools(),
+            excess: self.excess_units(),
             catalog_version: self.catalog_version,
             wait_timings: self.pending_timings_change().map(|(_, timings)| Box::new(timings)),
             fenced,

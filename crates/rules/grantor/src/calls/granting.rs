@@ -108,7 +108,7 @@ impl Grantor {
                 // Include units that the leader has asked this node to return, because an isolated
                 // node can't return them now.
                 GrantingRight::Isolated { .. } | GrantingRight::Denied(_) => {
-                    (pool, self.free_unless_overdrawn(pool))
+                    (pool, self.balances.free(pool).saturating_sub(self.headroom.excess(pool)))
                 }
             });
             let mut free: UnitsByPool = free.filter(|(_, free)| *free > 0).collect();
@@ -501,11 +501,9 @@ impl Grantor {
 
     /// Free units of the pool that may be granted, without those that are about to be returned.
     fn grantable_in_pool(&self, pool: PoolId) -> u64 {
-        self.free_unless_overdrawn(pool).saturating_sub(self.headroom.recalled(pool))
-    }
-
-    /// Free units of the pool, or 0 if it is overdrawn.
-    fn free_unless_overdrawn(&self, pool: PoolId) -> u64 {
-        if self.headroom.is_overdrawn(pool) { 0 } else { self.balances.free(pool) }
+        if self.headroom.is_overdrawn(pool) {
+            return 0;
+        }
+        self.balances.free(pool).saturating_sub(self.headroom.recalled(pool))
     }
 }

@@ -508,7 +508,7 @@ impl Grantor {
         // Apply it before the checks below. They wait for the response to this node's last
         // *operation* (a batch of changes to its units), which can take long at an isolated node.
         // The list does not depend on that response.
-        self.headroom.apply_overdrawn(view.version, &view.overdrawn);
+        self.headroom.apply_overdrawn(view);
         if !self.operations.is_last_applied(view.operation) {
             // The view includes an operation whose answer was not processed yet. Wait for that
             // answer.

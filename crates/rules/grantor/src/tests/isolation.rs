@@ -161,6 +161,30 @@ fn an_isolated_grantor_grants_from_a_pool_that_is_not_overdrawn_any_more() {
     fixture.expect_granted(11, &[("cpa", 1)]);
 }
 
+/// Regression: it granted nothing of the set until the isolation ended.
+#[test]
+fn an_isolated_grantor_keeps_back_only_the_excess_of_an_overdrawn_pool() {
+    let mut fixture = home_fixture();
+    let receipts: Vec<_> =
+        (1..=10).map(|request| fixture.expect_granted(request, &[("cpa", 1)])).collect();
+    let eastern_set = LicenseSet {
+        autonomy_s: Some(AUTONOMY_MS / 1_000),
+        ..with_home("east", production_set("eastern", &[("cpa", 8)]))
+    };
+    let sets = vec![eastern_set, production_set("all", &[("asr.tier1", 2)])];
+    fixture.replica.ledger.apply(&install(2, sets));
+    fixture.deliver_catalog();
+    fixture.advance(AFTER_HEARTBEAT_MS);
+    fixture.is_connected = false;
+    fixture.advance(AFTER_LEASE_MS);
+    receipts.iter().for_each(|receipt| _ = fixture.checkin(receipt));
+    let grants = (11..=20).filter(|request| {
+        let checkout = fixture.checkout(*request, &[("cpa", 1)]);
+        matches!(fixture.answer(checkout), Some(GrantorResponse::Granted { .. }))
+    });
+    assert_eq!(grants.count(), 8);
+}
+
 /// Gives the grantor a view from its node's own replica, which needs no connection to the leader.
 fn deliver_ledger_view(fixture: &mut GrantorFixture) {
     let view = fixture.replica.ledger.view(NodeId(1));

@@ -27,6 +27,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use leasehold_ledger::NodeView;
 use leasehold_ledger::command::AllocationAction;
 use leasehold_ledger::id::{FeatureId, PoolId};
 use leasehold_ledger::time::{Moment, Now};
@@ -83,6 +84,8 @@ pub(crate) struct HeadroomState {
     remote_waiters: BTreeMap<PoolId, RemoteWaiters>,
     /// Pools with more units allocated than entitled, because the entitlement was reduced.
     overdrawn: BTreeSet<PoolId>,
+    /// By how many units, as far as the leader has said.
+    excess: BTreeMap<PoolId, u64>,
     /// The version of the ledger that `overdrawn` comes from.
     overdrawn_version: u64,
     /// Whether idle units go back with the next operation.
@@ -97,6 +100,15 @@ pub(crate) struct HeadroomState {
 impl HeadroomState {
     pub(crate) fn is_overdrawn(&self, pool: PoolId) -> bool {
         self.overdrawn.contains(&pool)
+    }
+
+    /// How many free units of the pool a node must keep back while it can't return them.
+    pub(crate) fn excess(&self, pool: PoolId) -> u64 {
+        if self.is_overdrawn(pool) {
+            self.excess.get(&pool).copied().unwrap_or(u64::MAX)
+        } else {
+            0
+        }
     }
 
     /// Makes the next operation return up to `units` units of the pool, if they are free.
@@ -155,11 +167,13 @@ impl HeadroomState {
 
     /// Applies the list of overdrawn pools: more of their units are allocated than entitled. Free
     /// units of these pools go back at once, and the others when their checkouts end.
-    pub(crate) fn apply_overdrawn(&mut self, version: u64, overdrawn: &[PoolId]) {
+    pub(crate) fn apply_overdrawn(&mut self, view: &NodeView) {
+        let NodeView { version, ref overdrawn, ref excess, .. } = *view;
         if version < self.overdrawn_version {
             return;
         }
         self.overdrawn_version = version;
+        self.excess.clone_from(excess);
         if self.overdrawn.iter().eq(overdrawn) {
             return;
         }

@@ -147,7 +147,7 @@ impl Grantor {
             return self.on_lease_ended(now);
         }
         self.distrust_outlived_record(now.steady, view);
-        self.headroom.apply_overdrawn(view.version, &view.overdrawn);
+        self.headroom.apply_overdrawn(view);
         let mut live_epochs = view.live_epochs.clone();
         live_epochs.remove(&self.config.node);
         self.moves.apply_live_epochs(&live_epochs);

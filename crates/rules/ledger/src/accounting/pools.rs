@@ -220,6 +220,12 @@ impl Ledger {
         overdrawn.into_iter().collect()
     }
 
+    /// By how much the reserve of each overdrawn license pool is negative.
+    pub(crate) fn excess_units(&self) -> BTreeMap<PoolId, u64> {
+        let overdrawn = self.pools.overdrawn().chain(self.overdrawn_by_reservations());
+        overdrawn.map(|pool| (pool, self.license_reserve(pool).unsigned_abs())).collect()
+    }
+
     pub(crate) fn add_to_reserve(&mut self, pool: PoolId, units: Units) {
         self.change_reserve(pool, units.to_signed());
     }

@@ -430,6 +430,7 @@ pub(super) fn view() -> impl Strategy<Value = NodeView> {
                 partial_freeze_version,
                 operation,
                 allocations,
+                excess: overdrawn.iter().map(|pool| (*pool, u64::from(pool.0) % 3)).collect(),
                 overdrawn,
                 catalog_version,
                 wait_timings: wait_timings.map(Box::new),
