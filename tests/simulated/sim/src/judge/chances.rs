@@ -151,7 +151,8 @@ impl SimWorld {
         // A process that can't vouch for its predecessor does not get that one's units.
         match health.replaced_at.filter(|at| at + self.license_time() > self.now) {
             Some(at) if autonomy_ms > 0 => Some(since.max(ends_after(at.max(since))?)),
-            Some(_) | None => Some(since),
+            Some(at) => Some(since.max(ends_after(at)?)),
+            None => Some(since),
         }
     }
 
