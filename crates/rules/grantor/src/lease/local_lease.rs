@@ -136,6 +136,11 @@ impl LocalLease {
     /// Whether the steady clock was seen to stand still, so that its time can't be trusted yet.
     pub(crate) fn has_unconfirmed_pause(&mut self, now: Now, timings: &Timings) -> bool {
         self.detect_pause(now, timings);
+        self.is_after_pause()
+    }
+
+    /// The same, as of the last check.
+    pub(crate) fn is_after_pause(&self) -> bool {
         self.paused_after_seq.is_some()
     }
 

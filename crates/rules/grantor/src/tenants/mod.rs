@@ -124,8 +124,13 @@ impl Grantor {
 
     /// Fills in what a tag lacks. A call with an unknown start begins now. So does one that seems to
     /// begin in the future: an isolated node dated it while the ledger's clock had no leader.
+    ///
+    /// After a pause of the machine, the estimate of that clock lags until the next heartbeat. A call that
+    /// was dated by it would be evicted too early.
     pub(crate) fn complete_tag(&self, now: Moment, client: ClientId, tag: CallTag) -> CallTag {
-        let started_s = match self.tenants.ledger_clock.read(now).map(CallTag::second_after) {
+        let clock_ms =
+            self.tenants.ledger_clock.read(now).filter(|_| !self.lease.local.is_after_pause());
+        let started_s = match clock_ms.map(CallTag::second_after) {
             Some(now_s)
                 if !(1..=now_s.saturating_add(MAX_CLOCK_LEAD_S)).contains(&tag.started_s) =>
             {

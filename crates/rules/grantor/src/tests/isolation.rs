@@ -185,6 +185,25 @@ fn an_isolated_grantor_keeps_back_only_the_excess_of_an_overdrawn_pool() {
     assert_eq!(grants.count(), 8);
 }
 
+/// Regression: the call seemed older by the length of the pause, and was evicted too early.
+#[test]
+fn a_call_that_begins_after_a_pause_is_dated_only_when_the_leader_has_told_the_time() {
+    let mut fixture = home_fixture();
+    fixture.replica.ledger = at_tenants_level(fixture.replica.ledger.clone());
+    fixture.deliver_catalog();
+    fixture.advance(AFTER_HEARTBEAT_MS);
+    fixture.jump_wall_clock(20_000);
+    let receipt = fixture.expect_granted(1, &[("cpa", 1)]);
+    assert_eq!(decode_receipt(&receipt).tag.started_s, 0);
+    fixture.advance(2 * AFTER_HEARTBEAT_MS);
+    let renewal = fixture.renew(&receipt, 2_200);
+    let Some(GrantorResponse::Renewed { receipt: Some(dated), .. }) = fixture.answer(renewal)
+    else {
+        panic!("no new receipt: {:?}", fixture.answer(renewal));
+    };
+    assert_ne!(decode_receipt(dated).tag.started_s, 0);
+}
+
 /// Gives the grantor a view from its node's own replica, which needs no connection to the leader.
 fn deliver_ledger_view(fixture: &mut GrantorFixture) {
     let view = fixture.replica.ledger.view(NodeId(1));
