@@ -49,6 +49,9 @@ impl SimWorld {
             | Command::SignIn(_)
             | Command::Cloud(_) => {}
             Command::Tenants(_) => {
+                if before.policy().revision() != self.raft.ledger.policy().revision() {
+                    self.fairness.policy_changed_at = self.now;
+                }
                 let ids = before.allocations().map(|(id, _)| *id);
                 self.tenants
                     .removed_permits

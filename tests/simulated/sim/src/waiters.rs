@@ -37,6 +37,7 @@ pub(crate) struct FairnessTracker {
     idle: BTreeMap<(SiteName, FeatureId), u64>,
     /// By site and pool: since when the site may draw from it.
     open_since: BTreeMap<(SiteName, PoolId), TrueTime>,
+    pub(crate) policy_changed_at: TrueTime,
     /// When the first request in a node's queue was overtaken by a request at another node.
     overtaken_at: BTreeMap<(ProcessIndex, ResponseTicket), TrueTime>,
     /// For each process and feature: when the oldest request was last denied, and when it had arrived.
@@ -304,8 +305,10 @@ impl SimWorld {
             .iter()
             .filter(|(_, request)| !request.lines.is_empty());
         let (ticket, oldest) = waiting.min_by_key(|(_, request)| request.received_at)?;
-        let competes =
-            oldest.lines == [line.clone()] && !self.is_capped(oldest.tenant, &oldest.lines);
+        // A request queues for licenses only once it has its permits, or a new policy has lifted its cap.
+        let competes = oldest.lines == [line.clone()]
+            && !self.is_capped(oldest.tenant, &oldest.lines)
+            && self.fairness.policy_changed_at <= oldest.received_at;
         competes.then(|| (*ticket, self.now - oldest.received_at))
     }
 
