@@ -188,7 +188,9 @@ const OPTIONAL_KINDS: &[&str] = &[
     "fault left in place",
     "fault site lost for good",
     "a backup set went on standby while a request waited for it",
+    "a request for all free units was referred",
     "late grant of a request that is being retried",
+    "late renewal that a later one has overtaken",
     "reclaim refused: the node sent no heartbeat for longer than a lease: try again after its next heartbeat",
     "units returned that were frozen meanwhile",
 ];

@@ -106,7 +106,9 @@ impl Judge<'_> {
         let peak = with_tolerance(&truth.peak);
         require("peak", used.peak, &if is_known { peak } else { 0..=*peak.end() })?;
         if is_known {
-            require("average", used.unit_s / 60, &with_tolerance(&truth.average))?;
+            // As for other numbers: 2 %, and at least one unit of the average.
+            let tolerance = (truth.unit_s.end() / 50).max(60);
+            require("unit seconds", used.unit_s, &widened(&truth.unit_s, tolerance))?;
         }
         Ok(is_known)
     }
@@ -240,8 +242,11 @@ fn sum_of_busiest(span_ms: &Range<u64>, seconds: u64, count: impl Fn(&Range<u64>
 
 /// Widens a range by 2 %, and by at least one unit.
 fn with_tolerance(units: &RangeInclusive<u64>) -> RangeInclusive<u64> {
-    let tolerance = (units.end() / 50).max(1);
-    units.start().saturating_sub(tolerance)..=units.end() + tolerance
+    widened(units, (units.end() / 50).max(1))
+}
+
+fn widened(range: &RangeInclusive<u64>, by: u64) -> RangeInclusive<u64> {
+    range.start().saturating_sub(by)..=range.end() + by
 }
 
 fn require(number: &str, reported: u64, expected: &RangeInclusive<u64>) -> Finding {

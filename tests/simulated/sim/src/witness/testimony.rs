@@ -44,7 +44,7 @@ pub(super) struct FailedCall {
 #[derive(Clone, Debug)]
 pub(super) struct TrueUse {
     pub(super) peak: RangeInclusive<u64>,
-    pub(super) average: RangeInclusive<u64>,
+    pub(super) unit_s: RangeInclusive<u64>,
 }
 
 impl LicenseUse {
@@ -59,9 +59,9 @@ impl LicenseUse {
 
 impl Testimony {
     pub(super) fn use_in(&self, span_ms: &Range<u64>) -> TrueUse {
-        let (min_peak, min_average) = self.peak_and_average(span_ms, LicenseUse::used_ms);
-        let (max_peak, max_average) = self.peak_and_average(span_ms, LicenseUse::held_ms);
-        TrueUse { peak: min_peak..=max_peak, average: min_average..=max_average }
+        let (min_peak, min_unit_s) = self.peak_and_unit_s(span_ms, LicenseUse::used_ms);
+        let (max_peak, max_unit_s) = self.peak_and_unit_s(span_ms, LicenseUse::held_ms);
+        TrueUse { peak: min_peak..=max_peak, unit_s: min_unit_s..=max_unit_s }
     }
 
     /// How many licenses an engine held during all of a time, up to how many during any of it.
@@ -128,7 +128,7 @@ impl Testimony {
     }
 
     /// A sweep over the starts and ends of all licenses.
-    fn peak_and_average(
+    fn peak_and_unit_s(
         &self,
         span_ms: &Range<u64>,
         time_of: fn(&LicenseUse) -> Range<u64>,
@@ -148,7 +148,7 @@ impl Testimony {
             *level += change;
             Some(i64::unsigned_abs(*level))
         });
-        (levels.max().unwrap_or(0), unit_ms / (span_ms.end - span_ms.start))
+        (levels.max().unwrap_or(0), unit_ms / 1_000)
     }
 }
 
