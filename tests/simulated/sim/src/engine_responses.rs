@@ -306,6 +306,13 @@ impl SimWorld {
         self.check_units();
     }
 
+    /// Whether a later renewal of the same receipt has succeeded. Its deadline would not hold for a
+    /// receipt in this one's answer.
+    fn is_overtaken(&self, engine: EngineIndex, rpc: &EngineRpc, sent_receipt: &[u8]) -> bool {
+        matches!(&self.engines[engine].stage, EngineStage::Licensed(licensed)
+            if licensed.receipt == sent_receipt && rpc.sent < licensed.sent)
+    }
+
     /// Handles a successful renewal of the receipt `sent_receipt`. `new_receipt` replaces it, if
     /// the node has issued a new one. If the call is over by now, the engine checks that one in.
     fn on_renewed(
@@ -320,27 +327,20 @@ impl SimWorld {
         self.revive(engine, sent_receipt);
         let moment = self.engine_moment(engine);
         let new_deadline = self.license_deadline(engine, rpc.sent, valid_for_ms);
-        let node = rpc.node;
         let (renew_at, is_late) = match &self.engines[engine].stage {
             EngineStage::Licensed(licensed) => {
-                let sent = licensed.sent.max(rpc.sent);
                 let until = licensed.valid_until.max(new_deadline);
-                self.next_renewal_at(engine, sent, until)
+                self.next_renewal_at(engine, licensed.sent.max(rpc.sent), until)
             }
             EngineStage::Idle { .. } | EngineStage::Requesting(_) => (moment, false),
         };
         let new_content = new_receipt.as_ref().map(|receipt| self.read_receipt(receipt));
         self.plan_return(engine, rpc);
+        if new_receipt.is_some() && self.is_overtaken(engine, rpc, sent_receipt) {
+            return self.event_counts.count("late renewal that a later one has overtaken");
+        }
         let state = &mut self.engines[engine];
         match &mut state.stage {
-            // The later renewal's deadline would not hold for this receipt.
-            EngineStage::Licensed(licensed)
-                if licensed.receipt == sent_receipt
-                    && new_receipt.is_some()
-                    && rpc.sent < licensed.sent =>
-            {
-                self.event_counts.count("late renewal that a later one has overtaken");
-            }
             EngineStage::Licensed(licensed)
                 if licensed.receipt == sent_receipt && moment < licensed.valid_until =>
             {
@@ -355,8 +355,7 @@ impl SimWorld {
                     licensed.is_unbroken = true;
                     self.event_counts.count("checkout moved with its engine");
                 }
-                licensed.node = node;
-                licensed.machine = rpc.machine;
+                (licensed.node, licensed.machine) = (rpc.node, rpc.machine);
                 licensed.renewed_at = self.now;
                 // Responses may arrive out of order, so these times only move forward.
                 licensed.sent = licensed.sent.max(rpc.sent);
@@ -381,7 +380,7 @@ impl SimWorld {
             EngineStage::Idle { .. } | EngineStage::Requesting(_) | EngineStage::Licensed(_) => {
                 self.event_counts.count("late renewal, nothing extended");
                 if let Some(new_receipt) = new_receipt {
-                    self.check_in(engine, new_receipt, node);
+                    self.check_in(engine, new_receipt, rpc.node);
                 }
             }
         }
