@@ -40,6 +40,7 @@ pub(crate) struct FairnessTracker {
     pub(crate) policy_changed_at: TrueTime,
     /// When the first request in a node's queue was overtaken by a request at another node.
     overtaken_at: BTreeMap<(ProcessIndex, ResponseTicket), TrueTime>,
+    renewal_denied_at: BTreeMap<ProcessIndex, TrueTime>,
     /// For each process and feature: when the oldest request was last denied, and when it had arrived.
     last_denied: BTreeMap<(ProcessIndex, FeatureId), (TrueTime, TrueTime)>,
     /// For each process and feature: when a request was last served, and when the oldest request
@@ -256,17 +257,23 @@ impl SimWorld {
         {
             oldest = oldest.min(oldest_then);
         }
-        // The unit may have been on its way to an older request, whose time has just run out.
-        if let Some(&(denied_at, received_at)) = self.fairness.last_denied.get(&key)
-            && self.now <= denied_at + self.plan.network.round_trip_time()
+        // The unit may have been on its way to an older request, or to a running call, whose time has just run out.
+        let renewal = self.fairness.renewal_denied_at.get(&process).map(|at| (*at, 0));
+        for (denied_at, received_at) in
+            self.fairness.last_denied.get(&key).copied().into_iter().chain(renewal)
         {
-            oldest = oldest.min(received_at);
+            if self.now <= denied_at + self.plan.network.round_trip_time() {
+                oldest = oldest.min(received_at);
+            }
         }
         self.fairness.last_served.insert(key, (self.now, oldest));
         oldest
     }
 
     pub(crate) fn record_denied(&mut self, process: ProcessIndex, denied: &ReceivedRequest) {
+        if denied.lines.is_empty() {
+            self.fairness.renewal_denied_at.insert(process, self.now);
+        }
         let recently = self.now.saturating_sub(self.plan.network.round_trip_time());
         for line in &denied.lines {
             let last =
