@@ -266,6 +266,7 @@ impl Grantor {
             self.checkouts.remove_ended(id);
         }
         self.outgoing_moves.departed.insert(id, forget_at);
+        self.unlimited.inheritance.unlist(id);
     }
 
     /// Whether a checkout that is not in the checkout table has ended here: this grantor granted it

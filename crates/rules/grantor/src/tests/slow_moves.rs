@@ -207,6 +207,31 @@ fn a_call_on_unlimited_units_gets_a_substitute_if_only_the_copy_that_it_left_has
     }
 }
 
+#[test]
+fn a_call_that_a_planned_stop_has_listed_claims_no_unit_after_its_hand_over() {
+    let mut fixture = home_fixture_with(vec![production_set("eastern", &[("cpa", 4)])]);
+    fixture.replica.ledger = at_claims_level(fixture.replica.ledger.clone());
+    make_unlimited(&mut fixture);
+    let listed = fixture.expect_granted(1, &[("cpa", 1)]);
+    let epoch = open_next_lease(&mut fixture.replica.ledger, 2, 9);
+    let content = decode_receipt(&listed);
+    let elsewhere = receipt_after_move(&content, NodeId(2), epoch, &content.lines);
+    fixture.grantor.retire(fixture.now());
+    fixture.run_effects();
+    fixture.restart();
+    fixture.is_connected = false;
+    // The call returns on a substitute, and leaves with it.
+    let renewal = fixture.renew(&elsewhere, 10_000);
+    assert!(matches!(fixture.answer(renewal), Some(GrantorResponse::Renewed { .. })));
+    fixture.is_connected = true;
+    fixture.advance(3 * AFTER_HEARTBEAT_MS);
+    fixture.hand_over(&elsewhere, 2);
+    assert_eq!(fixture.grantor.status().counters.handed_over, 1);
+
+    let late_copy = fixture.renew(&listed, 10_000);
+    assert_eq!(fixture.answer(late_copy), None, "it asks node 2");
+}
+
 /// A drained node empties its record before the ledger ends its lease, and may stop in between.
 #[test]
 fn a_call_that_had_moved_here_keeps_its_unlimited_unit_although_the_record_is_empty() {

@@ -58,6 +58,14 @@ impl Inheritance {
         self.grace.as_ref().is_some_and(|grace| grace.unproven.contains_key(&id))
     }
 
+    /// Call this when a call leaves. Otherwise its old receipt could claim the units of a planned stop.
+    pub(crate) fn unlist(&mut self, id: CheckoutId) {
+        if let Some(grace) = &mut self.grace {
+            let of_call = (id, AllocationId(0))..=(id, AllocationId(u64::MAX));
+            grace.listed.extract_if(of_call, |_| true).for_each(drop);
+        }
+    }
+
     pub(super) fn unclaimed_calls(&self) -> impl Iterator<Item = (CheckoutId, AllocationId)> {
         self.grace.iter().flat_map(|grace| &grace.listed).copied()
     }
