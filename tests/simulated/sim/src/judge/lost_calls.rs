@@ -148,8 +148,10 @@ impl LostCall {
             *obstacle == Excuse::UnitsCannotLeave
                 || (*obstacle == Excuse::FormerNodeMayGrant && self.has_autonomy)
         };
-        // A lost message can leave the other nodes without a chance for a moment.
-        let withheld = self.chances.is_empty().then_some(Excuse::FormerNodeMayGrant);
+        // A lost message can leave the other nodes without a chance for a moment, and the call's own
+        // node may restart too late.
+        let is_too_late = |chance: &Chance| !self.had_time(chance, chance.since, QUICK_MOVE);
+        let withheld = self.chances.iter().all(is_too_late).then_some(Excuse::FormerNodeMayGrant);
         let mut obstacles = self.chances.iter().map(|chance| chance.obstacle).chain(withheld);
         obstacles.find(may_stand).ok_or_else(|| "there was only one fault".to_owned())
     }
