@@ -399,6 +399,15 @@ impl CheckoutMoves {
         self.unresponsive.entry(node).or_insert(breaker);
     }
 
+    /// Handles a response for a move that no longer waits for it, because a view has brought the
+    /// units first. If that move was a probe, its node is responsive.
+    pub(crate) fn on_late_response(&mut self, id: CheckoutId) {
+        let probed = self.unresponsive.iter().find(|(_, breaker)| breaker.probe_checkout == id);
+        if let Some((&node, _)) = probed {
+            self.mark_responsive(node);
+        }
+    }
+
     /// Closes the circuit breaker of a node that has responded. If it was open, the reclaims of all
     /// checkouts at that node are retried.
     pub(crate) fn mark_responsive(&mut self, node: NodeId) {

@@ -306,7 +306,13 @@ impl Grantor {
         outcome: Option<HandOverOutcome>,
     ) {
         let phase = self.moves.get(id).map(|checkout_move| &checkout_move.phase);
-        let Some(MovePhase::HandingOver(source)) = phase.cloned() else { return };
+        let Some(MovePhase::HandingOver(source)) = phase.cloned() else {
+            if outcome.is_some() {
+                self.moves.on_late_response(id);
+                self.send_next_operation(now);
+            }
+            return;
+        };
         if outcome.is_none() {
             self.moves.mark_unresponsive(now.steady, source, id);
         } else {

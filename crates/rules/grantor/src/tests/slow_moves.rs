@@ -10,6 +10,7 @@ use leasehold_types::entitlement::LicenseSet;
 use super::claims::with_call_at_node_2;
 use super::harness::*;
 use super::isolation::home_fixture_with;
+use crate::calls::checkout_moves::SourceNode;
 use crate::calls::hand_over::to_allocation_lines;
 use crate::message::GrantorResponse;
 use crate::receipt::ReceiptLine;
@@ -60,6 +61,20 @@ fn without_an_answer_of_the_ledger_every_second_renewal_asks_the_receipts_node()
     for asked in [vec![], vec![2], vec![], vec![2]] {
         renew_in_vain(&mut fixture, &receipt);
         assert_eq!(take_asked_nodes(&mut fixture), asked);
+    }
+}
+
+/// Regression: calls of a healthy node took substitutes for as long as its lease lasted.
+#[test]
+fn a_silent_node_counts_as_responsive_again_even_if_its_answer_comes_after_the_probes_move() {
+    let (mut fixture, receipt) = with_call_at_node_2();
+    let content = decode_receipt(&receipt);
+    let source = SourceNode::from_receipt(&content);
+    fixture.advance(AFTER_HEARTBEAT_MS);
+    fixture.grantor.moves.mark_unresponsive(fixture.now().steady, source, content.checkout);
+    for (outcome, is_unresponsive) in [(None, true), (Some(HandOverOutcome::Moved), false)] {
+        fixture.grantor.on_hand_over_response(fixture.now(), content.checkout, outcome);
+        assert_eq!(fixture.grantor.moves.is_unresponsive(source), is_unresponsive);
     }
 }
 
