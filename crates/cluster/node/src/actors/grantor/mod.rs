@@ -102,7 +102,7 @@ struct GrantorThread {
 /// The result of a task that the actor has spawned.
 enum GrantorCompletion {
     /// A request to the leader has ended.
-    Responded(PeerRequestKey, PeerResponse),
+    Responded(PeerRequestKey, Box<PeerResponse>),
     /// An RPC with a batch of receipts has ended. If it failed, `responses` is `None`.
     PeerCallEnded {
         to: (NodeId, PeerCallKind),
@@ -261,7 +261,7 @@ impl GrantorThread {
                 self.completions.spawn(async move {
                     let answer = context.open_lease(request).await;
                     let response = answer.map_or(PeerResponse::NoResponse, PeerResponse::OpenLease);
-                    GrantorCompletion::Responded(key, response)
+                    GrantorCompletion::Responded(key, Box::new(response))
                 });
             }
             PeerRequest::Heartbeat { epoch, seq, last_answered_seq, since, mut report } => {
@@ -287,7 +287,7 @@ impl GrantorThread {
                 self.completions.spawn(async move {
                     let answer = context.heartbeat(request).await;
                     let response = answer.map_or(PeerResponse::NoResponse, PeerResponse::Heartbeat);
-                    GrantorCompletion::Responded(key, response)
+                    GrantorCompletion::Responded(key, Box::new(response))
                 });
             }
             // A request to take, return or move units in the ledger.
@@ -295,7 +295,7 @@ impl GrantorThread {
                 let task = async move {
                     let answer = context.operate(operation).await;
                     let response = answer.map_or(PeerResponse::NoResponse, PeerResponse::Operated);
-                    GrantorCompletion::Responded(key, response)
+                    GrantorCompletion::Responded(key, Box::new(response))
                 };
                 self.completions.spawn_on(task, &self.main_runtime);
             }
@@ -338,6 +338,7 @@ impl GrantorThread {
         let now = now(&self.clock);
         match completion {
             GrantorCompletion::Responded(key, response) => {
+                let response = *response;
                 let PeerResponse::OpenLease(OpenLeaseResponse { outcome, .. }) = &response else {
                     return state.grantor.on_peer_response(now, key, response);
                 };
