@@ -128,7 +128,7 @@ mutations! {
         => ["engines may use"],
     /// Checkout moves (ADR 6): the ledger forgets where a checkout went while engines may still
     /// show its old receipt.
-    ForwardingRecordDroppedAtOnce = ("the ledger forgets where a checkout has moved", 40_000_006)
+    ForwardingRecordDroppedAtOnce = ("the ledger forgets where a checkout has moved", 40_000_034)
         => [LOST_CALL_PREFIX, "engines may use"],
     /// Checkout moves (ADR 12): the ledger forgets where merged units were while receipts still
     /// name that place.
@@ -161,7 +161,7 @@ mutations! {
     GrantorHoldsByNewTimings = ("older checkouts are ended by a changed TTL", 467)
         => ["engines may use"],
     /// Changed timings: earlier promises count as expired at once.
-    PromisesForgottenAtOnce = ("the old timings end at once after a change", 626)
+    PromisesForgottenAtOnce = ("the old timings end at once after a change", 910)
         => ["although its lease", "unfrozen while", "engines may use"],
     /// Waiting requests (ADR 14): a node ignores recalls of its idle units.
     RecallsIgnored = ("a node ignores recalls of idle units", 440)
@@ -170,7 +170,7 @@ mutations! {
     WaitTimesNotReported = ("a node ignores requests that wait at other nodes", 5)
         => ["service: longest waiters served first"],
     /// Failover: no leader reports the time to the ledger's clock.
-    LedgerClockStopped = ("the ledger's clock stops", 77)
+    LedgerClockStopped = ("the ledger's clock stops", 89)
         => ["its backup set is still on standby"],
     /// Failover: grantors keep granting from a backup set that is not needed any more.
     DrainingSetGranted = ("a node keeps granting from a draining backup set", 47)
@@ -197,7 +197,7 @@ mutations! {
     FrozenRenewed = ("a heartbeat renews units that were frozen", 194)
         => ["although its lease"],
     /// Replication: a node installs an old snapshot as the newest state.
-    StaleSnapshotRestored = ("an old snapshot is installed as the newest", 1)
+    StaleSnapshotRestored = ("an old snapshot is installed as the newest", 21)
         => ["applied entry", "differs from its peers'"],
     /// Metering: a repeated segment counts again, because the ledger does not check its number.
     UsageWithoutCursor = ("a repeated segment of usage counts again", 0)
@@ -231,7 +231,7 @@ mutations! {
     CheckoutNeedsNoPermit = ("a new checkout needs no permit", 1_000_000_002)
         => ["above its cap"],
     /// Caps: a node takes a call over only if a permit is free.
-    RunningCallNeedsPermit = ("a running call needs a permit", 1_040_000_020)
+    RunningCallNeedsPermit = ("a running call needs a permit", 1_040_000_032)
         => ["quota from node", "QUOTA from node"],
     /// Caps: the ledger gives no permits for running calls that lack them.
     PermitsNotOverdrawn = ("missing permits are not overdrawn", 1_000_000_011)
@@ -369,7 +369,7 @@ mutations! {
     CrashedNodeGrantsAtOnce = ("a crashed node grants at once", 2_000_000_002)
         => ["engines may use"],
     /// Unlimited autonomy: a restarted node returns units that earlier calls may use.
-    UnclaimedUnitsReturned = ("a crashed node returns unclaimed units", 2_000_000_001)
+    UnclaimedUnitsReturned = ("a crashed node returns unclaimed units", 2_000_000_005)
         => ["engines may use"],
     /// Unlimited autonomy: the record lacks the checkouts that have left with their units.
     HandedOverCallRenewed = ("a crashed node renews a call that it has handed over", 2_000_000_018)
@@ -381,7 +381,7 @@ mutations! {
     ActivationNotReported = ("an activation is never reported", 2_000_000_003)
         => ["never counts"],
     /// Unlimited autonomy: an adopted activation stays on the disk.
-    ActivationReportedTwice = ("an activation is reported twice", 2_000_000_065)
+    ActivationReportedTwice = ("an activation is reported twice", 2_000_000_745)
         => ["counts twice"],
     /// Checkout moves: a checkout expires while its node reclaims some of its units, and is renewed with
     /// those alone.
