@@ -102,7 +102,8 @@ impl Grantor {
         let Some(waiting) = self.moves.get(id).filter(|waiting| waiting.checkin.is_none()) else {
             return false;
         };
-        // The ledger may have followed the receipt of a last resort to the copy that the call had left.
+        // The call may be back at a node that it once left (see `substitute_lines`). The ledger then
+        // follows an old forwarding record, and finds only that the copy there has ended.
         let may_be_misled = *refusal == ActionRefusal::CheckoutEnded
             && waiting.receipt.lines.iter().any(|line| self.catalog.are_unlimited(&[*line]));
         // If the lines are those of this node's record, the engine's receipt may name others, which are valid.
