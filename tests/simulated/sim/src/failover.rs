@@ -78,13 +78,14 @@ impl SimWorld {
             self.backup_pending = None;
             return;
         };
+        // New timings bring another delay, which the leader needs time to act on.
+        let delay_ms = self.raft.ledger.activation_delay_ms(&self.entitlements.backup_set());
         let since = match self.backup_pending {
-            Some((pending_outage, since)) if pending_outage == outage => since,
+            Some((pending, since)) if pending == (outage, delay_ms) => since,
             Some(_) | None => self.now,
         };
-        self.backup_pending = Some((outage, since));
+        self.backup_pending = Some(((outage, delay_ms), since));
         // The delay is measured by the ledger's clock, which may run slower than true time.
-        let delay_ms = self.raft.ledger.activation_delay_ms(&self.entitlements.backup_set());
         let timings = self.plan.timings;
         let stretched_ms = timings.extend_for_drift(timings.extend_for_drift(delay_ms));
         let drift_ms = stretched_ms.saturating_sub(delay_ms);

@@ -257,12 +257,13 @@ impl SimWorld {
         {
             oldest = oldest.min(oldest_then);
         }
-        // The unit may have been on its way to an older request, or to a running call, whose time has just run out.
+        // The unit may have been drawn for an older request, or for a running call, whose time has
+        // just run out. It takes a while to recall it.
         let renewal = self.fairness.renewal_denied_at.get(&process).map(|at| (*at, 0));
         for (denied_at, received_at) in
             self.fairness.last_denied.get(&key).copied().into_iter().chain(renewal)
         {
-            if self.now <= denied_at + self.plan.network.round_trip_time() {
+            if self.now <= denied_at + self.max_delivery_time() {
                 oldest = oldest.min(received_at);
             }
         }
@@ -274,7 +275,7 @@ impl SimWorld {
         if denied.lines.is_empty() {
             self.fairness.renewal_denied_at.insert(process, self.now);
         }
-        let recently = self.now.saturating_sub(self.plan.network.round_trip_time());
+        let recently = self.now.saturating_sub(self.max_delivery_time());
         for line in &denied.lines {
             let last =
                 self.fairness.last_denied.entry((process, line.feature.clone())).or_default();

@@ -107,9 +107,9 @@ pub(crate) struct SimWorld {
     pub(crate) tenants: TenantOracle,
     pub(crate) two_sites: TwoSiteOracle,
     pub(crate) fairness: FairnessTracker,
-    /// The number of an outage for which the backup set is not active yet, and since when there has
-    /// been a working leader during it.
-    pub(crate) backup_pending: Option<(u64, TrueTime)>,
+    /// The number and activation delay of an outage whose backup set is not active yet, and
+    /// since when there has been a working leader during it.
+    pub(crate) backup_pending: Option<((u64, u64), TrueTime)>,
     /// When the final check of all units began.
     pub(crate) accounting_started_at: Option<TrueTime>,
     /// Since when that check waits only for the answers to operations.
