@@ -32,9 +32,9 @@ impl Forecast {
     /// A call that switches its units may also lose the race for them, and keep its old ones.
     fn allows(&self, lost_calls: u64, spare_units: u64) -> bool {
         let uncovered = self.impact.unreplaced_units();
-        let least_lost = uncovered.saturating_sub(self.held_back + self.impact.switching);
-        (least_lost..=uncovered).contains(&lost_calls)
-            && (self.spare_units()..=self.spare_units() + self.held_back).contains(&spare_units)
+        let uncertain = self.held_back + self.impact.switching;
+        (uncovered.saturating_sub(uncertain)..=uncovered).contains(&lost_calls)
+            && (self.spare_units()..=self.spare_units() + uncertain).contains(&spare_units)
     }
 }
 
