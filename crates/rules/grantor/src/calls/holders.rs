@@ -7,7 +7,7 @@ use leasehold_ledger::policy::CallTag;
 use leasehold_ledger::time::Moment;
 
 use crate::calls::checkout_table::Checkout;
-use crate::calls::states::CheckoutState;
+use crate::calls::states::{CheckoutState, CheckoutUsage};
 use crate::receipt::ReceiptLines;
 use crate::{EngineSlot, Grantor};
 
@@ -63,15 +63,9 @@ impl Grantor {
                 .since(checkout.issued_at)
                 .max(checkout.origin.tag.age_ms(clock_ms).unwrap_or(0)),
         });
-        // Only its first renewal shows whether an engine uses a late arrival, or which of two grants.
-        let may_be_used = |checkout: &Checkout| {
-            checkout.state == CheckoutState::Running
-                && checkout.renewed_at == checkout.issued_at
-                && now.since(checkout.issued_at) < u64::from(checkout.ttl_ms) / 2
-        };
         let has_moving_calls = self.moves.len() > 0
             || self.outgoing_moves.has_departing()
-            || held_back.into_iter().any(may_be_used);
+            || held_back.into_iter().any(|checkout| may_be_used(checkout, now));
         CheckoutPage {
             checkouts: checkouts.collect(),
             next,
@@ -79,4 +73,15 @@ impl Grantor {
             has_moving_calls,
         }
     }
+}
+
+/// Whether an engine may use a checkout that does not count as in use.
+fn may_be_used(checkout: &Checkout, now: Moment) -> bool {
+    let ttl_ms = u64::from(checkout.ttl_ms);
+    // Only its first renewal shows whether an engine uses a late arrival, or which of two grants.
+    let is_undecided =
+        checkout.renewed_at == checkout.issued_at && now.since(checkout.issued_at) < ttl_ms / 2;
+    let is_about_to_lapse = checkout.usage == CheckoutUsage::HeldBack
+        && (checkout.in_use_until()..checkout.renewed_at + ttl_ms).contains(&now);
+    checkout.state == CheckoutState::Running && (is_undecided || is_about_to_lapse)
 }

@@ -268,6 +268,17 @@ fn a_list_says_that_it_lacks_a_call_that_is_moving() {
 }
 
 #[test]
+fn a_list_says_that_it_lacks_a_call_whose_renewal_may_come_at_the_last_moment() {
+    let mut fixture = grantor_with_units(9);
+    fixture.expect_granted(1, &[("cpa", 1)]);
+    for (wait_ms, may_lack_calls) in [(29_600, true), (500, false)] {
+        fixture.advance(wait_ms);
+        let page = fixture.grantor.read_checkout_page(fixture.now().steady, 0);
+        assert_eq!((page.checkouts.len(), page.has_moving_calls), (0, may_lack_calls));
+    }
+}
+
+#[test]
 fn an_abandoned_checkout_of_a_running_engine_without_the_sdk_may_be_a_failure() {
     for (sdk_version, is_alive, is_uncertain) in
         [("", true, true), ("", false, false), ("0.3.0", true, false)]
