@@ -4,6 +4,7 @@
 use leasehold_client::state_machine::NodeIndex;
 
 use super::LOADS;
+use super::world::UNITS;
 use crate::event_counts::EventCounts;
 use crate::runner::SeedsSummary;
 use crate::testbed::NODES;
@@ -21,6 +22,8 @@ const OUTAGE_MS: u64 = 45_000;
 const RECOVERY_MS: u64 = 3_000;
 /// A dead node's idle units are frozen for a lease and a checkout, with their allowances for drift.
 const FROZEN_MS: u64 = 42_000;
+/// A checkout's lifetime, with its allowance for drift.
+const HELD_MS: u64 = 31_000;
 /// The leader recalls only the units that callers wait for, and only every 250 ms. So a burst of
 /// callers at a node without units can time out, even while no node fails.
 const STRAY_DENIALS: u64 = 3;
@@ -128,6 +131,13 @@ impl ServiceCase {
         }
     }
 
+    /// How much longer a tenant at its cap may be denied. Calls of the dead nodes that are checked in
+    /// just as the leader returns count against the cap for one more lifetime.
+    fn permits_held_ms(self, lines: u64) -> u64 {
+        let is_at_cap = self.is_capped && lines == UNITS;
+        if is_at_cap && self.fault == ServiceFault::LongOutage { HELD_MS } else { 0 }
+    }
+
     pub(super) fn count(self, records: &[CallerRecord], counts: &mut EventCounts) {
         for (lines, record) in LOADS.into_iter().zip(records) {
             let name = self.name(lines);
@@ -145,9 +155,8 @@ impl ServiceCase {
                 return Err(format!("{} calls lost in {name}", record.lost_calls));
             }
             let tolerance = if max_per_mille == 0 { 0 } else { STRAY_DENIALS };
-            let late =
-                record.denied_ms.iter().filter(|at_ms| **at_ms >= self.normal_after_ms()).count()
-                    as u64;
+            let normal_ms = self.normal_after_ms() + self.permits_held_ms(lines);
+            let late = record.denied_ms.iter().filter(|at_ms| **at_ms >= normal_ms).count() as u64;
             // After a rolling restart, callers return to nodes that have no units.
             if late > if self.fault == ServiceFault::RollingRestart { tolerance } else { 0 } {
                 return Err(format!("late denial in {name}: {late} callers"));

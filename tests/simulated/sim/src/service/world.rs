@@ -20,7 +20,7 @@ use crate::testbed::{DriverEvent, NODES, Testbed};
 
 /// One for each of [`LOADS`].
 const FEATURES: [&str; 3] = ["asr.tier1", "asr.tier2", "asr.tier3"];
-const UNITS: u64 = 100;
+pub(super) const UNITS: u64 = 100;
 /// By then, the first long calls end.
 const FAULT_AT_MS: u64 = 80_000;
 /// How long a run continues after service must be normal. It covers one more freeze.
