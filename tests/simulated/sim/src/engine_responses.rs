@@ -72,6 +72,7 @@ impl SimWorld {
                 RpcKind::Renew { receipt: sent_receipt },
                 SimEngineResponse::Renewed { receipt, valid_for_ms },
             ) => {
+                self.has_switched_since_request |= receipt.is_some() && self.is_switching_pools();
                 self.on_renewed(engine, rpc_id, &rpc, sent_receipt, receipt, valid_for_ms);
             }
             (RpcKind::Checkout { .. }, SimEngineResponse::Denied(denial)) => {

@@ -184,7 +184,7 @@ impl SimWorld {
 
     /// Whether running calls are still being switched to the units of other pools. That takes about
     /// a checkout's lifetime, and may not go on forever.
-    fn is_switching_pools(&self) -> bool {
+    pub(crate) fn is_switching_pools(&self) -> bool {
         let lifetime = self.plan.timings.extend_for_drift(self.ledger_steady_ms()) * MS;
         let started_at = self.accounting_started_at.unwrap_or(self.now);
         self.has_recent_pool_switch() && self.now < started_at + 4 * lifetime
@@ -234,7 +234,7 @@ impl SimWorld {
         }
         self.trace(|| format!("somebody asks for all that is free: {lines:?}"));
         self.drawable_pools_at_request = self.count_drawable_pools();
-        self.was_switching_at_request = self.is_switching_pools();
+        self.has_switched_since_request = self.is_switching_pools();
         let item = self.probe(pass, lines);
         self.start_checkout(prober, item, node);
         self.set_engine_wake(prober);
@@ -275,7 +275,7 @@ impl SimWorld {
             // A running call has got some of the free units. Its own units are about to become free
             // instead, so retry.
             EngineStage::Idle { .. } | EngineStage::Requesting(_)
-                if self.was_switching_at_request || self.is_switching_pools() =>
+                if self.has_switched_since_request || self.is_switching_pools() =>
             {
                 self.event_counts.count("a free unit went to a running call");
                 self.schedule_final_check(

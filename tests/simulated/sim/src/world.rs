@@ -98,8 +98,8 @@ pub(crate) struct SimWorld {
     pub(crate) pool_closed_until: BTreeMap<PoolId, u64>,
     /// The value of `count_drawable_pools` when the final check asked for all free units.
     pub(crate) drawable_pools_at_request: usize,
-    /// Whether running calls were being switched to other pools at that time.
-    pub(crate) was_switching_at_request: bool,
+    /// Whether running calls were being switched to other pools at that time, or since.
+    pub(crate) has_switched_since_request: bool,
     /// Whether it has asked a second time because a backup set was active.
     pub(crate) has_asked_again: bool,
     /// When an engine last got a grant that it neither uses nor gives back.
@@ -201,7 +201,7 @@ impl SimWorld {
             pool_closed_since: BTreeMap::new(),
             pool_closed_until: BTreeMap::new(),
             drawable_pools_at_request: 0,
-            was_switching_at_request: false,
+            has_switched_since_request: false,
             has_asked_again: false,
             grant_abandoned_at: 0,
             tenants: TenantOracle::new(seed),
