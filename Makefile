@@ -118,7 +118,8 @@ ci: ## What CI runs: the lints that compile no Rust, both kinds of tests, and th
 
 release-check: ## Before a release: every test, simulation and benchmark, as root, for a night; it can be continued (T=NAMES BUDGET=60)
 	$(if $(filter-out $(RELEASE_CHECKS),$(T)),$(error T=$(T) is unknown. Expected some of: $(RELEASE_CHECKS)))
-	@CI=true SIDE_BY_SIDE="$(WAITING_CHECKS)" STAGE_MINUTES=$$((($(BUDGET) + 9) / 10)) scripts/release/release-check target/release-check \
+	@CI=true SIDE_BY_SIDE="$(WAITING_CHECKS)" PREPARED=$(if $(word 2,$(CHOSEN_WAITING)),test-tools) \
+		STAGE_MINUTES=$$((($(BUDGET) + 9) / 10)) scripts/release/release-check target/release-check \
 		$(if $(word 2,$(CHOSEN_WAITING)),$(patsubst $(firstword $(CHOSEN_WAITING)),waiting-tools $(firstword $(CHOSEN_WAITING)),$(CHOSEN_CHECKS)),$(CHOSEN_CHECKS))
 
 slow: ## Run one suite of long tests (T=NAME), or all suites: as root, for hours; some rewrite docs/internals/results
