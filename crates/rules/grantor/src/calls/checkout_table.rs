@@ -121,13 +121,15 @@ pub(crate) struct CheckoutTable {
     by_client: BTreeMap<ClientId, ClientHoldings>,
     /// The units of checkouts that have not ended. They count toward the tenants' caps.
     by_tenant: TenantUnits,
-    /// Units in running checkouts and in `replaced_lines`, by allocation. The grantor's accounts of
-    /// free and used units (`PoolBalances`) must agree with it.
+    /// Units in running checkouts, `replaced_lines` and `departing_lines`, by allocation. The grantor's
+    /// accounts of free and used units (`PoolBalances`) must agree with it.
     units_in_use: BTreeMap<AllocationId, Units>,
     /// A running checkout may switch to units of another license set (`replace_lines`). The
     /// engine's old receipt still names the old line, so that line's units must stay in use until
     /// the receipt expires. `record_replaced_line` stores the line here, with that time.
     replaced_lines: VecDeque<(Moment, ReceiptLine)>,
+    /// Lines that the ledger was asked to hand over, while their checkout continues on a substitute.
+    departing_lines: BTreeMap<CheckoutId, Vec<ReceiptLine>>,
 }
 
 impl CheckoutTable {
@@ -192,7 +194,8 @@ impl CheckoutTable {
         if !self.units_in_use.contains_key(&from) {
             return false;
         }
-        let mut lines = self.replaced_lines.iter_mut().map(|(_, line)| line);
+        let replaced = self.replaced_lines.iter_mut().map(|(_, line)| line);
+        let mut lines = replaced.chain(self.departing_lines.values_mut().flatten());
         let Some(line) = lines.find(|line| line.allocation == from) else { return false };
         let before = *line;
         line.allocation = into;
@@ -372,7 +375,23 @@ impl CheckoutTable {
         Some(line)
     }
 
-    /// The units of an allocation that are in running checkouts or in `replaced_lines`.
+    /// Keeps the former lines of a checkout in use until the ledger has decided on their hand-over.
+    pub(crate) fn record_departing_lines(&mut self, id: CheckoutId, lines: &[ReceiptLine]) {
+        self.add_units_in_use(lines);
+        self.departing_lines.insert(id, lines.to_vec());
+    }
+
+    pub(crate) fn departing_lines(&self, id: CheckoutId) -> Option<&[ReceiptLine]> {
+        self.departing_lines.get(&id).map(Vec::as_slice)
+    }
+
+    pub(crate) fn take_departing_lines(&mut self, id: CheckoutId) -> Option<Vec<ReceiptLine>> {
+        let lines = self.departing_lines.remove(&id)?;
+        self.subtract_units_in_use(&lines);
+        Some(lines)
+    }
+
+    /// The units of an allocation that are in running checkouts, or in their former lines.
     pub(crate) fn units_in_use(&self, allocation: AllocationId) -> Units {
         self.units_in_use.get(&allocation).copied().unwrap_or_default()
     }

@@ -9,6 +9,9 @@
 //! 3. It reports the outcome to that node. If the ledger has refused, the checkout keeps running
 //!    here. If the commit is slow, the grantor answers before it, so as not to be taken for dead.
 //!
+//! If the quorum is lost meanwhile, the outcome stays unknown. An isolated node then lets the call
+//! continue on free units, and keeps only the old ones for the ledger.
+//!
 //! The grantor remembers a *departed* checkout until its old receipts have expired, so that it does
 //! not mistake it for one that has ended.
 
@@ -28,6 +31,7 @@ use crate::invariant::GrantorInvariantError;
 use crate::lease::granting_right::GrantingRight;
 use crate::message::GrantorResponse;
 use crate::receipt::{Receipt, ReceiptLine};
+use crate::tenants::reserved_parts::PoolReach;
 
 /// From this format level on, all nodes understand [`HandOverOutcome::Soon`].
 const SOON_LEVEL: Level = Level(4);
@@ -65,15 +69,17 @@ impl OutgoingMoves {
         self.answers_due.front().map(|(at, _)| *at)
     }
 
-    /// Checks that every checkout which the ledger was asked to move is marked as departing. The
-    /// running time is proportional to the number of departing checkouts. That matters because the
-    /// grantor serves no request meanwhile.
+    /// Checks that every checkout which the ledger was asked to move is marked as departing, or its
+    /// former lines are. The running time is proportional to the number of departing checkouts. That
+    /// matters because the grantor serves no request meanwhile.
     pub(crate) fn check_invariants(
         &self,
         checkouts: &CheckoutTable,
     ) -> Result<(), GrantorInvariantError> {
         let state = |id: &CheckoutId| checkouts.get(*id).map(|checkout| checkout.state);
-        let unmarked = self.departing.keys().find(|id| state(id) != Some(CheckoutState::Departing));
+        let unmarked = self.departing.keys().find(|id| {
+            state(id) != Some(CheckoutState::Departing) && checkouts.departing_lines(**id).is_none()
+        });
         unmarked.map_or(Ok(()), |id| Err(GrantorInvariantError::NotDeparting { checkout: *id }))
     }
 
@@ -158,6 +164,7 @@ impl Grantor {
             .get(id)
             .is_some_and(|checkout| self.is_reclaimed_in_error(&receipt, &checkout.lines));
         if is_in_doubt
+            || self.checkouts.departing_lines(id).is_some()
             || self.unlimited.inheritance.is_unproven(id)
             || self.reclaim_frozen_lines(id)
         {
@@ -222,6 +229,38 @@ impl Grantor {
         }
     }
 
+    /// Lets a departing checkout run on free units, if no leader may come in time to decide on its own.
+    /// Returns whether it does.
+    pub(crate) fn substitute_departing_lines(
+        &mut self,
+        now: Now,
+        receipt: &Receipt,
+        age_ms: u64,
+    ) -> bool {
+        let id = receipt.checkout;
+        let Some(checkout) = self.checkouts.get(id) else { return false };
+        let (old_lines, renewed_at) = (checkout.lines.clone(), checkout.renewed_at);
+        let tenant = checkout.origin.tag.tenant;
+        // With another receipt, or after this time, the call has run elsewhere, and was billed there.
+        let has_stayed =
+            self.is_from_current_epoch(receipt) && now.steady < self.catalog.held_until(renewed_at);
+        if !has_stayed || !self.is_last_resort(age_ms) {
+            return false;
+        }
+        let Some(units) = self.feature_units(&old_lines) else { return false };
+        let scope = self.pool_scope(&units, None, tenant, PoolReach::Borrowing);
+        let Ok(lines) = self.take_units(now, &units, scope) else { return false };
+        self.observed.counters.substituted += 1;
+        self.count_time(receipt, &old_lines, renewed_at, now.steady);
+        if let Some(checkout) = self.checkouts.get_mut(id) {
+            checkout.state = CheckoutState::Running;
+            checkout.renewed_at = now.steady;
+        }
+        self.replace_counted_lines(now.steady, id, lines);
+        self.checkouts.record_departing_lines(id, &old_lines);
+        true
+    }
+
     /// Handles the ledger's response to a hand-over.
     pub(crate) fn on_hand_over_outcome(
         &mut self,
@@ -234,6 +273,9 @@ impl Grantor {
         let hand_over = self.outgoing_moves.departing.remove(&id);
         for &ticket in hand_over.iter().flat_map(|hand_over| &hand_over.tickets) {
             self.answer(ticket, GrantorResponse::HandOver(answer));
+        }
+        if let Some(lines) = self.checkouts.take_departing_lines(id) {
+            return self.settle_departing_lines(now.steady, id, &lines, has_moved);
         }
         let Some(checkout) = self.checkouts.get_mut(id) else { return };
         // In both cases, the checkout is no longer departing. If the ledger refused the move, it
@@ -252,20 +294,39 @@ impl Grantor {
         }
         self.billing.meter.time_before_move.remove(&id);
         self.observed.stale_copies.forget_grant(id);
+        self.review_permits_of(now.steady, id);
+        if let Some(lines) = self.checkouts.end(id, now.steady) {
+            self.checkouts.remove_ended(id);
+            self.record_departure(now.steady, id, &lines);
+        }
+    }
+
+    /// Gives up the former lines of a checkout that has taken a substitute during its hand-over.
+    fn settle_departing_lines(
+        &mut self,
+        now: Moment,
+        id: CheckoutId,
+        lines: &[ReceiptLine],
+        has_moved: bool,
+    ) {
+        if has_moved {
+            self.record_departure(now, id, lines);
+        } else {
+            let until = self.catalog.held_until(now);
+            lines.iter().for_each(|line| self.checkouts.record_replaced_line(until, *line));
+        }
+    }
+
+    fn record_departure(&mut self, now: Moment, id: CheckoutId, lines: &[ReceiptLine]) {
         self.observed.counters.handed_over += 1;
-        let forget_at = self.catalog.old_receipts_expired_at(now.steady);
+        lines.iter().for_each(|line| self.balances.remove_moved(line));
         // The ledger keeps a *forwarding record* whenever a checkout's units move, so that old
         // receipts still lead to them. Suppose this checkout came from another node, and its units
         // were then merged into this node's own. That left a record, whose deletion is already
         // scheduled. Records are deleted by checkout id, so the new record of this hand-over would
-        // be deleted too early. So cancel that deletion. Both records are deleted at `forget_at`.
+        // be deleted too early. So cancel that deletion. Both are deleted when `departed` forgets it.
         self.merges.merged.remove(id);
-        self.review_permits_of(now.steady, id);
-        if let Some(lines) = self.checkouts.end(id, now.steady) {
-            lines.iter().for_each(|line| self.balances.remove_moved(line));
-            self.checkouts.remove_ended(id);
-        }
-        self.outgoing_moves.departed.insert(id, forget_at);
+        self.outgoing_moves.departed.insert(id, self.catalog.old_receipts_expired_at(now));
         self.unlimited.inheritance.unlist(id);
     }
 

@@ -116,6 +116,11 @@ impl Grantor {
                 self.renew_running(now, right, receipt, now.steady, renewal, ticket)
             }
             Situation::Elsewhere => self.start_move(now, receipt, renewal, ticket).map(|()| None),
+            Situation::Departing
+                if self.substitute_departing_lines(now, &receipt, renewal.age_ms) =>
+            {
+                self.renew_running(now, right, receipt, now.steady, renewal, ticket)
+            }
             Situation::Departing | Situation::InDoubt => Err(DenialKind::NotReady),
             Situation::Ended => Err(DenialKind::ReceiptExpired),
             // Once the record has ended, the call is `Ended` or `Elsewhere`.

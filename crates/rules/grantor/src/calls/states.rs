@@ -8,7 +8,7 @@
 //! | none, or `Ended` | any [`MovePhase`] | is on its way here, or its check-in is on the way to its node |
 //! | `Running` | none | runs here, or has expired since the last tick |
 //! | `Running` | any, with `is_partly_here` | runs here, and lacks some of its units |
-//! | `Departing` | none | is being handed over. It is not renewed and does not expire until the ledger has answered |
+//! | `Departing` | none | is being handed over. It does not expire until the ledger has answered, and is renewed only with a substitute |
 //!
 //! [`CheckoutUsage`] changes no right to units. Whether units are certainly the call's own is a property
 //! of the units: the ledger's `Claim` for those that moved here, and `Inheritance` for those of an

@@ -63,7 +63,9 @@ impl Grantor {
         if self.moves.get(id).is_some_and(|checkout_move| checkout_move.has_call_ended) {
             return self.abort_move(id, &DenialKind::ReceiptExpired.into());
         }
-        if self.outgoing_moves.departed.contains(id) && !self.is_last_resort(id) {
+        let is_last_resort =
+            self.moves.get(id).is_some_and(|waiting| self.is_last_resort(waiting.age_ms));
+        if self.outgoing_moves.departed.contains(id) && !is_last_resort {
             // The checkout ran here on some allocation A, and recently moved to node X. So the
             // ledger redirects this checkout from A to X. The substitute units might come from A
             // again, and the ledger would then wrongly redirect the new receipt to X, too.
@@ -71,19 +73,9 @@ impl Grantor {
             self.abort_move(id, &DenialKind::NotReady.into());
             return;
         }
-        let mut units: BTreeMap<FeatureId, u64> = BTreeMap::new();
-        for line in lines {
-            // Look up the line's feature among the license sets of all sites, because the line's
-            // set may be only for another site. That is no reason for a denial: the checkout may
-            // continue at that site, or here once the ledger has moved its units.
-            let Some(spec) = self.catalog.spec(line.pool) else {
-                self.abort_move(id, &DenialKind::NotReady.into());
-                return;
-            };
-            *units.entry(spec.feature.clone()).or_default() += line.units.get();
-        }
-        let lines = units.into_iter().map(|(feature, units)| FeatureUnits { feature, units });
-        let lines: Vec<FeatureUnits> = lines.collect();
+        let Some(lines) = self.feature_units(lines) else {
+            return self.abort_move(id, &DenialKind::NotReady.into());
+        };
         let Some(checkout_move) = self.moves.get(id) else { return };
         let tenant = self.tenant_of(checkout_move.receipt.client, checkout_move.receipt.tag);
         // With a `source`, the call gets its own units when that node responds or its lease ends.
@@ -95,6 +87,19 @@ impl Grantor {
         self.enqueue_substitute(&substitute);
         self.moves
             .set_phase(id, MovePhase::AwaitingSubstitute { substitute, from: source, reclaimable });
+    }
+
+    /// The units of each feature in `lines`. `None`: this node does not know one of the pools.
+    pub(super) fn feature_units(&self, lines: &[ReceiptLine]) -> Option<Vec<FeatureUnits>> {
+        let mut units: BTreeMap<FeatureId, u64> = BTreeMap::new();
+        for line in lines {
+            // Look up the line's feature among the license sets of all sites, because the line's
+            // set may be only for another site. That is no reason for a denial: the checkout may
+            // continue at that site, or here once the ledger has moved its units.
+            let spec = self.catalog.spec(line.pool)?;
+            *units.entry(spec.feature.clone()).or_default() += line.units.get();
+        }
+        Some(units.into_iter().map(|(feature, units)| FeatureUnits { feature, units }).collect())
     }
 
     /// Whether a moving call may still run, although the ledger has found no units for it.
@@ -112,9 +117,8 @@ impl Grantor {
 
     /// Whether no leader can help a moving call, and its renewal is overdue. A node that has just
     /// started is isolated, too, and may get the late copy of a renewal that another has answered.
-    fn is_last_resort(&self, id: CheckoutId) -> bool {
-        self.unlimited.autonomy.isolation.is_some()
-            && self.moves.get(id).is_some_and(|waiting| self.is_overdue(waiting.age_ms))
+    pub(super) fn is_last_resort(&self, age_ms: u64) -> bool {
+        self.unlimited.autonomy.isolation.is_some() && self.is_overdue(age_ms)
     }
 
     /// Whether a move goes without a substitute for now, although its old node does not respond.

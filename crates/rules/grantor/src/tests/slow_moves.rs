@@ -172,6 +172,36 @@ fn a_call_keeps_its_unlimited_unit_if_its_node_crashes_before_the_commit_of_its_
     assert!(matches!(fixture.answer(renewal), Some(GrantorResponse::Renewed { .. })));
 }
 
+/// Regression: the call waited for the ledger's answer until it was lost, beside free units.
+#[test]
+fn an_overdue_call_takes_a_free_unit_if_the_quorum_is_lost_during_its_hand_over() {
+    for has_target_lease in [true, false] {
+        let mut fixture = home_fixture_with(vec![production_set("eastern", &[("cpa", 2)])]);
+        fixture.replica.ledger = at_claims_level(fixture.replica.ledger.clone());
+        make_unlimited(&mut fixture);
+        let receipt = fixture.expect_granted(1, &[("cpa", 1)]);
+        if has_target_lease {
+            open_next_lease(&mut fixture.replica.ledger, 2, 9);
+        }
+        fixture.is_connected = false;
+        fixture.hand_over(&receipt, 2);
+        for (wait_ms, age_ms, is_renewed) in [(12_000, 12_000, false), (4_000, 16_000, true)] {
+            fixture.advance(wait_ms);
+            let renewal = fixture.renew(&receipt, age_ms);
+            let answer = fixture.answer(renewal);
+            assert_eq!(matches!(answer, Some(GrantorResponse::Renewed { .. })), is_renewed);
+        }
+        let caller = fixture.checkout(2, &[("cpa", 1)]);
+        assert!(matches!(fixture.answer(caller), Some(GrantorResponse::Denied(_))));
+
+        fixture.deliver_operation(&fixture.unanswered_operation());
+        let status = fixture.grantor.status();
+        assert_eq!(status.running, 1);
+        assert_eq!(status.counters.handed_over, u64::from(has_target_lease));
+        assert_eq!(status.replaced_lines, usize::from(!has_target_lease));
+    }
+}
+
 /// Regression: the late copy of a renewal got a substitute, whose receipt the ledger led astray.
 #[test]
 fn an_isolated_node_takes_a_call_back_only_if_its_renewal_is_overdue() {

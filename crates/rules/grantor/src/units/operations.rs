@@ -201,8 +201,9 @@ impl Grantor {
                 (record.state != CheckoutState::Ended).then_some(action)
             }
             AllocationAction::HandOver { checkout, to, lines, tag } => {
-                let record = self.checkouts.get(checkout);
-                let lines = record.map_or(lines, |record| to_allocation_lines(&record.lines));
+                let of_record = self.checkouts.get(checkout).map(|record| &record.lines[..]);
+                let current = self.checkouts.departing_lines(checkout).or(of_record);
+                let lines = current.map_or(lines, to_allocation_lines);
                 Some(AllocationAction::HandOver { checkout, to, lines, tag })
             }
             AllocationAction::Draw { .. }
