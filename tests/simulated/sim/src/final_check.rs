@@ -194,9 +194,12 @@ impl SimWorld {
         self.raft.ledger.steady_after_ms()
     }
 
+    /// An operation that gives unlimited units away first waits for the disk.
     fn has_operation_in_flight(&self) -> bool {
         let mut running = self.processes.iter().filter(|process| process.is_running);
-        running.any(|process| process.operation_in_flight.is_some())
+        running.any(|process| {
+            process.operation_in_flight.is_some() || !process.grantor.is_record_saved()
+        })
     }
 
     /// Makes the prober request all free units that the site of this pass may draw, at a node of
