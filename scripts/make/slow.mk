@@ -119,7 +119,9 @@ takeover: build test-programs ## A node with tens of thousands of calls ends, on
 tenants: build test-programs ## Caps, reservations and evictions through faults, with engines of earlier releases, and 1,000 small caps
 	$(STAGE) "tenants" $(ON_RELEASE_BUILD) $(MEASURED_TESTS) --test real --filterset 'test(/^tenants::/)'
 
-two-sites: build test-programs ## Two data centers of 1+1, 2+1 and 2+2 nodes fail over, restart and return under load, as root
+two-sites: build test-programs ## Two data centers of 1+1, 2+1 and 2+2 nodes fail over, restart, upgrade and return under load, as root
+	$(STAGE) "an earlier release, which the tests can't build without a network" scripts/release/released-programs 4-a60c90c1
+	$(STAGE) "the newest release" scripts/release/released-programs
 	$(STAGE) "two data centers" $(ON_RELEASE_BUILD) $(SLOW_PROFILE) --run-ignored only --test-threads 9 --success-output final \
 		--test real --filterset 'test(/^(two_sites|unlimited_recovery)::/)'
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 use leasehold_client::ClientConfig;
 use leasehold_clock::Clock;
 use leasehold_cluster_tests::{
-    Cluster, ClusterSettings, NetworkMode, enroll, leasehold_program, run_admin, run_command,
-    vendor_key, wait_until,
+    Cluster, ClusterSettings, NetworkMode, Release, enroll, leasehold_program, run_admin,
+    run_command, vendor_key, wait_until,
 };
 use leasehold_ledger::time::Timings;
 use leasehold_local_cluster::license_node::LicenseNode;
@@ -53,6 +53,14 @@ impl TwoSites {
         Self::form(cluster, layout, timings, Cluster::hub_address(7500)).await
     }
 
+    /// The nodes run this release, with the default timings.
+    pub(super) async fn start_released(layout: Layout, release: Release) -> Self {
+        let timings = Timings::default();
+        let mut cluster = Self::prepare(layout, timings, NetworkMode::Namespaces);
+        cluster.set_program(&release.programs().join("leasehold"));
+        Self::form(cluster, layout, timings, Cluster::hub_address(7500)).await
+    }
+
     /// Proxies connect the nodes instead of namespaces, because only they can delay.
     pub(super) async fn start_apart(
         layout: Layout,
@@ -74,7 +82,7 @@ impl TwoSites {
         sites
     }
 
-    pub(super) fn prepare(layout: Layout, timings: Timings, network_mode: NetworkMode) -> Cluster {
+    fn prepare(layout: Layout, timings: Timings, network_mode: NetworkMode) -> Cluster {
         let max_node_id = layout.nodes().len() as u64;
         let standard = ClusterSettings::standard();
         let mut cluster =
@@ -84,7 +92,7 @@ impl TwoSites {
         cluster
     }
 
-    pub(super) async fn form(
+    async fn form(
         mut cluster: Cluster,
         layout: Layout,
         timings: Timings,
@@ -186,6 +194,13 @@ impl TwoSites {
         }
         for node in self.layout.nodes() {
             self.cluster.wait_until_live(node).await;
+        }
+    }
+
+    pub(super) async fn restart_each_node(&mut self) {
+        for node in self.layout.nodes() {
+            self.cluster.stop(node).await;
+            self.repair().await;
         }
     }
 

@@ -5,9 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use leasehold_clock::Clock;
 use leasehold_cluster_tests::surroundings::rerun_in_own_namespaces_with;
-use leasehold_cluster_tests::{
-    Cluster, NetworkMode, Release, leasehold_program, run_admin, wait_until,
-};
+use leasehold_cluster_tests::{Release, leasehold_program, run_admin, wait_until};
 use leasehold_ledger::time::Timings;
 use leasehold_local_cluster::vendor::production_set;
 use leasehold_types::date::Date;
@@ -75,17 +73,11 @@ async fn live_and_lose(layout: Layout, lost: &[u64]) {
 
 /// 0.4.0 copies no placement, and a term that exists already gets none with the upgrade.
 async fn upgrade_after_renewal() {
-    let timings = Timings::default();
-    let mut cluster = TwoSites::prepare(ONE_AND_ONE, timings, NetworkMode::Namespaces);
-    cluster.set_program(&Release::Fourth.programs().join("leasehold"));
-    let mut sites = TwoSites::form(cluster, ONE_AND_ONE, timings, Cluster::hub_address(7500)).await;
+    let mut sites = TwoSites::start_released(ONE_AND_ONE, Release::Fourth).await;
     let renewal = renew(&mut sites).await;
     wait_for_next_term(&mut sites).await;
     sites.cluster.set_program(&leasehold_program());
-    for node in ONE_AND_ONE.nodes() {
-        sites.cluster.stop(node).await;
-        sites.repair().await;
-    }
+    sites.restart_each_node().await;
 
     let remedy = format!("set place {renewal} --like production --reason renewal");
     run_line(&mut sites.cluster, 1, "status").await.assert_exit(0, &remedy);

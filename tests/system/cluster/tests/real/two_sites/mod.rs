@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use leasehold_clock::Clock;
 use leasehold_cluster_tests::surroundings::rerun_in_own_namespaces;
-use leasehold_cluster_tests::{ClusterSettings, EngineGroup, run_command, wait_until};
+use leasehold_cluster_tests::{
+    ClusterSettings, EngineGroup, Release, leasehold_program, run_command, wait_until,
+};
 use leasehold_ledger::time::Timings;
 
 use self::fast_failover::{measure_failover, start_distant, start_fast};
@@ -81,6 +83,17 @@ scenes! {
     start_distant:
     east_of_1_and_1_dies_20_ms_away: measure_failover(ONE_AND_ONE);
     east_of_2_and_2_dies_20_ms_away: measure_failover(TWO_AND_TWO);
+}
+
+scenes! {
+    #[ignore = "builds an earlier release: make slow T=two-sites"]
+    start_newest_release:
+    the_nodes_of_1_and_1_are_upgraded_and_rolled_back: upgrade_and_roll_back(ONE_AND_ONE);
+    the_nodes_of_2_and_2_are_upgraded_and_rolled_back: upgrade_and_roll_back(TWO_AND_TWO);
+}
+
+async fn start_newest_release(layout: Layout) -> TwoSites {
+    TwoSites::start_released(layout, Release::Newest).await
 }
 
 async fn start_standard(layout: Layout) -> TwoSites {
@@ -164,12 +177,30 @@ async fn fail_back(mut sites: TwoSites, mut load: Load) -> u64 {
 async fn restart_each_node(mut sites: TwoSites) {
     let mut load = sites.start_load().await;
     let start_ms = Clock::Steady.now();
-    for node in sites.layout.nodes() {
-        sites.cluster.stop(node).await;
-        sites.repair().await;
-    }
+    sites.restart_each_node().await;
     load.assert_denies_nobody("restarts", start_ms).await;
     assert!(sites.settle_with_vendor(load.finish().await).await <= 1);
+}
+
+/// The upgrade is rolled back and repeated. After the format level has risen, east dies.
+async fn upgrade_and_roll_back(mut sites: TwoSites) {
+    let (old, new) = (Release::Newest.programs().join("leasehold"), leasehold_program());
+    let load = sites.start_load().await;
+    for (step, program) in [("upgrade", &new), ("rollback", &old), ("second upgrade", &new)] {
+        let start_ms = Clock::Steady.now();
+        sites.cluster.set_program(program);
+        sites.restart_each_node().await;
+        load.assert_denies_nobody(step, start_ms).await;
+    }
+    let raise_ms = Clock::Steady.now();
+    run_line(&mut sites.cluster, 1, "cluster level --raise").await.assert_exit(0, "");
+    sites.wait_until_armed().await;
+    load.assert_denies_nobody("new format level", raise_ms).await;
+
+    let fault_ms = Clock::Steady.now();
+    sites.power_off(sites.layout.east);
+    load.assert_serves_within("outage", fault_ms, FAILOVER_LIMIT_MS).await;
+    assert!(fail_back(sites, load).await >= 1);
 }
 
 /// Each node stays away for longer than a checkout lasts.
