@@ -124,8 +124,8 @@ fn main() -> anyhow::Result<()> {
          checkouts, no violation"
     );
     let Some(path) = results_path else { return Ok(()) };
-    let command =
-        format!("make sim T=members SEEDS={}", seeds.start + histories / kinds.len() as u64);
+    let seed_count = histories / kinds.len() as u64;
+    let command = format!("make sim T=members FIRST={} SEEDS={seed_count}", seeds.start);
     let mutations = find_bugs()?;
     let results = LayerResults::new("members", &command, started_at.elapsed());
     fill_results(results, totals, mutations).write(&path)
