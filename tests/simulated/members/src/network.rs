@@ -82,6 +82,8 @@ struct DeliveryPlan {
 
 /// The requests for which a node opens a new connection.
 const METHODS_ON_NEW_CONNECTIONS: [&str; 3] = ["/Describe", "/Join", "/CallBack"];
+/// The compression flag and the length, before each message.
+const GRPC_PREFIX_BYTES: usize = 5;
 const MAX_DELAY_US: u64 = 20_000;
 /// How long a sender waits for a response if its request has no deadline.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -221,8 +223,8 @@ impl MemoryNetwork {
             let network = self.clone();
             tokio::spawn(async move {
                 while network.is_running(process) {
-                    let request = build_request(&head, &body);
-                    drop(network.clone().deliver(process, address.clone(), request).await);
+                    let (head, body) = (head.clone(), body.clone());
+                    drop(network.clone().deliver(process, address.clone(), head, body).await);
                     tokio::time::sleep(REPEAT_INTERVAL).await;
                 }
             });
@@ -306,17 +308,16 @@ impl MemoryNetwork {
             return std::future::pending().await;
         }
         if let Some(after) = plan.duplicate_after {
-            let duplicate =
-                self.clone().deliver(from, address.clone(), build_request(&head, &body));
+            let duplicate = self.clone().deliver(from, address.clone(), head.clone(), body.clone());
             tokio::spawn(async move {
                 tokio::time::sleep(after).await;
                 drop(duplicate.await);
             });
         }
         let connect_time = self.lock().connect_times.get(&address).copied();
-        let connect_time = connect_time.filter(|_| opens_connection(head.uri.path()));
+        let connect_time = connect_time.filter(|_| opens_connection(head.uri.path(), &body));
         tokio::time::sleep(connect_time.unwrap_or_default() + plan.request_delay).await;
-        let response = self.clone().deliver(from, address, build_request(&head, &body)).await?;
+        let response = self.clone().deliver(from, address, head, body).await?;
         if let Some(reason) = response.headers().get("grpc-message") {
             self.trace
                 .record(format_args!("{from} is refused: {}", reason.to_str().unwrap_or_default()));
@@ -335,16 +336,17 @@ impl MemoryNetwork {
         self,
         from: u64,
         address: String,
-        request: http::Request<Body>,
+        head: http::request::Parts,
+        body: Bytes,
     ) -> Result<http::Response<Body>, PeerChannelError> {
+        let path = head.uri.path();
         let forged = self.lock().forged_callback;
         if let Some(response) = forged
-            && request.uri().path().ends_with("/CallBack")
+            && path.ends_with("/CallBack")
         {
             return Ok(build_response(&response));
         }
-        let path = request.uri().path();
-        let listener = self.lock().find_listener(from, &address, path);
+        let listener = self.lock().find_listener(from, &address, opens_connection(path, &body));
         let Some((to, mut service)) = listener else {
             let forged = self.lock().forged_descriptions.get(&address).cloned();
             return match forged.filter(|_| path.ends_with("/Describe")) {
@@ -355,7 +357,7 @@ impl MemoryNetwork {
         if !self.survives_crash_point(to) {
             return std::future::pending().await;
         }
-        let response = service.ready().await?.call(request).await?;
+        let response = service.ready().await?.call(build_request(&head, &body)).await?;
         if self.lock().can_reach(to, from) {
             return Ok(response);
         }
@@ -390,9 +392,9 @@ impl NetworkState {
         &self,
         from: u64,
         address: &str,
-        path: &str,
+        is_new_connection: bool,
     ) -> Option<(u64, PeerGrpcChannel)> {
-        let former = self.former_listeners.get(address).filter(|_| !opens_connection(path));
+        let former = self.former_listeners.get(address).filter(|_| !is_new_connection);
         let listener = former.or_else(|| self.listening.get(address));
         listener.filter(|(to, _)| self.can_reach(from, *to)).cloned()
     }
@@ -419,8 +421,10 @@ impl NetworkState {
     }
 }
 
-fn opens_connection(path: &str) -> bool {
-    METHODS_ON_NEW_CONNECTIONS.iter().any(|method| path.ends_with(method))
+/// A probe is an empty request of the same methods, on the member's standing connection.
+fn opens_connection(path: &str, body: &Bytes) -> bool {
+    let is_probe = body.len() == GRPC_PREFIX_BYTES;
+    !is_probe && METHODS_ON_NEW_CONNECTIONS.iter().any(|method| path.ends_with(method))
 }
 
 fn build_request(head: &http::request::Parts, body: &Bytes) -> http::Request<Body> {

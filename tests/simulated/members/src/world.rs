@@ -13,7 +13,7 @@ use anyhow::Context;
 use leasehold_consensus::testing::{MemoryDisk, SyncBehavior};
 use leasehold_consensus::{ConsensusStartError, ConsensusStatus};
 use leasehold_ledger::command::{Command, OperatorOrder};
-use leasehold_ledger::id::{ClusterId, Generation, Incarnation};
+use leasehold_ledger::id::{ClusterId, Generation, Incarnation, NodeId};
 use leasehold_ledger::time::Timings;
 use leasehold_node::member::Member;
 use leasehold_storage::MembershipState;
@@ -375,10 +375,17 @@ impl MembersWorld {
     /// Picks a random voter, and returns it if its disk may be lost now: a quorum of voters keeps
     /// intact disks.
     pub(crate) fn pick_expendable_voter(&mut self) -> Option<u64> {
-        let CurrentLeader { status, .. } = self.leader()?;
+        let CurrentLeader { status, member, .. } = self.leader()?;
         let ids: Vec<u64> = status.voters.keys().map(|id| id.0).collect();
         let id = self.rng.pick(&ids)?;
-        let keeps_quorum = self.has_intact_quorum(&status, |_| true, |voter| voter != id);
+        // The leader completes an interrupted removal by itself.
+        let stays = |voter| {
+            member.consensus.read(|replica| {
+                replica.ledger.node(NodeId(voter)).is_none_or(|record| !record.removed)
+            })
+        };
+        let keeps_quorum = self.has_intact_quorum(&status, |_| true, |voter| voter != id)
+            && self.has_intact_quorum(&status, stays, |voter| voter != id);
         // During a change of voters, the old voters need a quorum, too.
         let is_settled = !status.is_joint && status.committed == status.last_log;
         (keeps_quorum && is_settled && self.has_intact_disk(id)).then_some(id)

@@ -14,10 +14,11 @@ use leasehold_members_sim::{
 
 const SEEDS: u64 = 60;
 
+/// In the last seed, a disk would be lost while another voter's removal is incomplete.
 #[test]
 fn no_history_loses_an_acknowledged_write() {
     let mut acknowledged = 0;
-    for seed in 0..SEEDS {
+    for seed in (0..SEEDS).chain([31_275_755]) {
         let report = run(seed, None, false);
         let report = report.unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
         acknowledged += report.acknowledged;
@@ -28,10 +29,10 @@ fn no_history_loses_an_acknowledged_write() {
 /// The first nine seeds have each scene once. The others crash the chosen survivor before and after
 /// each of its writes. In seed 47, the follower of a lost leader needs a second survey. In seed 268,
 /// a survivor that had recovered alone returns, and must yield to the later recovery. In seed 34, it
-/// finishes its own recovery only then.
+/// finishes its own recovery only then. In the last, a lost node takes its leave at a follower.
 #[test]
 fn a_recovery_keeps_its_promises_whichever_write_a_crash_interrupts() {
-    for seed in (0..81).step_by(10).chain((14..81).step_by(9)).chain([34, 47, 268]) {
+    for seed in (0..81).step_by(10).chain((14..81).step_by(9)).chain([34, 47, 268, 31_275_396]) {
         run_recovery(seed, None, false).unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
     }
 }
