@@ -3,6 +3,8 @@
 //! through proxies, which are cut with the link.
 
 use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use leasehold_client::ClientConfig;
@@ -201,6 +203,15 @@ impl TwoSites {
         for node in self.layout.nodes() {
             self.cluster.stop(node).await;
             self.repair().await;
+        }
+    }
+
+    pub(super) async fn assert_nodes_run(&mut self, program: &Path) {
+        let printed = Command::new(program).arg("--version").output().unwrap().stdout;
+        let expected = String::from_utf8(printed).unwrap();
+        for node in self.layout.nodes() {
+            let version = self.cluster.status(node).await.software_version;
+            assert_eq!(format!("leasehold {version}"), expected.trim(), "node {node}");
         }
     }
 

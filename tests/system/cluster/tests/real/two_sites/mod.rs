@@ -190,6 +190,7 @@ async fn upgrade_and_roll_back(mut sites: TwoSites) {
         let start_ms = Clock::Steady.now();
         sites.cluster.set_program(program);
         sites.restart_each_node().await;
+        sites.assert_nodes_run(program).await;
         load.assert_denies_nobody(step, start_ms).await;
     }
     let raise_ms = Clock::Steady.now();
@@ -200,7 +201,9 @@ async fn upgrade_and_roll_back(mut sites: TwoSites) {
     let fault_ms = Clock::Steady.now();
     sites.power_off(sites.layout.east);
     load.assert_serves_within("outage", fault_ms, FAILOVER_LIMIT_MS).await;
-    assert!(fail_back(sites, load).await >= 1);
+    // The outage activates spare, and each round of restarts may.
+    let activations = fail_back(sites, load).await;
+    assert!((1..=4).contains(&activations), "{activations} activations");
 }
 
 /// Each node stays away for longer than a checkout lasts.
