@@ -33,8 +33,8 @@ ADDED_MACHINE := $(if $(filter command line,$(origin MACHINE)),$(MACHINE))
 
 # How many minutes the ten stages of seeded simulations share in `make release-check`.
 BUDGET ?= 60
-# These mostly wait for real time, and give no figures. So they run side by side, the longest first.
-WAITING_CHECKS := dashboard silent upgrade pages alerts clients stops exchange homecoming run killed-vendor restored-vendor license-nodes office-api
+# These mostly wait for real time, and measure no speed. So they run side by side, the longest first.
+WAITING_CHECKS := soak dashboard silent upgrade pages alerts clients stops exchange homecoming run killed-vendor restored-vendor license-nodes office-api
 # `scenes` is a part of `chaos`, `policies` of `cluster`, and `traces` has no verdict.
 LONE_CHECKS = $(filter-out scenes policies traces $(WAITING_CHECKS),$(call names,scripts/make/slow.mk scripts/make/sim.mk))
 RELEASE_CHECKS = lint test system-test demo docs dist $(WAITING_CHECKS) $(LONE_CHECKS) chaos bench
@@ -157,7 +157,7 @@ quick-lint:
 	$(STAGE) "SDKs" sdk/check
 
 # All that the suites of WAITING_CHECKS would build or install, so that none of them runs beside a build.
-waiting-tools: browser-packages test-tools programs
+waiting-tools: $(if $(filter soak,$(CHOSEN_CHECKS)),build) browser-packages test-tools programs
 	$(STAGE) "tools" scripts/setup run
 	$(STAGE) "browser tests" tests/system/dashboard/run --prepare
 	$(STAGE) "Alertmanager" scripts/tools/prometheus --alertmanager

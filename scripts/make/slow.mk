@@ -13,6 +13,8 @@ SLOW_PROFILE := scripts/tools/nextest $(UNDER_LOAD) --workspace --profile slow
 SLOW_TESTS := $(SLOW_PROFILE) --run-ignored all
 # One test after the other, and each shows what it measures.
 MEASURED_TESTS := $(SLOW_TESTS) --no-capture
+ENDURANCE_TESTS := $(SLOW_PROFILE) --run-ignored only --test real --test raft \
+	--filterset 'test(/^(autonomy|recovery|single_node|sites|three_nodes|usage)::/)'
 # For suites whose figures the manual quotes.
 ON_RELEASE_BUILD := env LEASEHOLD_PROGRAM="$(CURDIR)/target/release/leasehold"
 # Runs tests in a network of their own, in which a node that is killed answers nothing.
@@ -52,8 +54,8 @@ dashboard: browser-packages programs ## All pages and twelve incidents in Chromi
 	$(STAGE) "dashboard" tests/system/dashboard/run --all
 
 endurance: build test-programs ## Long partitions, failing sites, dying leaders and restarts, at full length
-	$(STAGE) "endurance" $(SLOW_PROFILE) --run-ignored only --no-capture --test real --test raft \
-		--filterset 'test(/^(autonomy|recovery|single_node|sites|three_nodes|usage)::/)'
+	$(STAGE) "ten minutes, side by side" $(ENDURANCE_TESTS) --test-threads 4 --success-output final for_ten_minutes
+	$(STAGE) "endurance" $(ENDURANCE_TESTS) --no-capture -- --skip for_ten_minutes
 	$(STAGE) "distant sites" $(ON_RELEASE_BUILD) $(MEASURED_TESTS) --test real wan::
 
 exchange: test-programs ## The leader dies 20 times at each moment of an exchange with the vendor
