@@ -103,10 +103,12 @@ impl ChaosFault {
             | Self::NodeOutboundCut
             | Self::NodeInboundCut
             | Self::LeaderCutOff
-            | Self::SiteCutOff
             | Self::EnginesCutOff
             | Self::EnginesCutOffOneWay => plan.network_mode != NetworkMode::Direct,
-            Self::ConnectionsReset | Self::SlowNetwork => plan.network_mode == NetworkMode::Mesh,
+            // A packet filter can't tell the sites of engines apart, because they share one address.
+            Self::SiteCutOff | Self::ConnectionsReset | Self::SlowNetwork => {
+                plan.network_mode == NetworkMode::Mesh
+            }
             Self::DiskFull | Self::DiskStalled | Self::DiskSlow | Self::DiskFailing => {
                 plan.has_disks
             }
