@@ -125,6 +125,13 @@ two-sites: build test-programs ## Two data centers of 1+1, 2+1 and 2+2 nodes fai
 	$(STAGE) "two data centers" $(ON_RELEASE_BUILD) $(SLOW_PROFILE) --run-ignored only --test-threads 9 --success-output final \
 		--test real --filterset 'test(/^(two_sites|unlimited_recovery)::/)'
 
+full-use: build test-programs ## With a backup set, no single fault denies a caller at full use: five layouts, as root
+	$(STAGE) "faults at full use" $(ON_RELEASE_BUILD) $(SLOW_PROFILE) --run-ignored only --test-threads 6 --success-output final \
+		--test real --filterset 'test(/^full_use::.*::/)'
+
+busy-hour: build test-programs ## Elections, restarts and slow disks show the vendor no unused activation, as root (MINUTES=60)
+	$(STAGE) "a busy hour" $(ON_RELEASE_BUILD) LEASEHOLD_MINUTES=$(call minutes_or,60) $(MEASURED_TESTS) --test real full_use::a_busy_hour
+
 upgrade: test-programs ## From the newest release to this version and back, while engines of both call (UPGRADES=10)
 	$(STAGE) "upgrades" env LEASEHOLD_UPGRADES=$(UPGRADES) $(MEASURED_TESTS) --test real \
 		upgrade:: mixed_versions:: doctor::nodes_of_the_newest_release

@@ -47,6 +47,10 @@ removedNodes: []
 # know these sites, so `east` may be any zone, and two pods of one site may be in different zones.
 sites: [main]
 
+# The pods only vote: engines and the leadership go to other nodes. For a release with one replica at a third
+# place, which needs `members`.
+witness: false
+
 # For a cluster with nodes outside this release: all its nodes, as HOST or HOST:PORT, in lower case. Each
 # release and each node.toml needs the same list, in the same order. Name a pod by its host in external.pods, or
 # as POD.NAME.NAMESPACE.svc.cluster.local if all nodes reach that. By default, the pods of this release.

@@ -11,6 +11,7 @@
 //! | [`served_elsewhere`] | Which sites' engines (client programs) can't reach their own nodes? |
 
 pub mod explain;
+pub mod full_use;
 pub mod idle_units;
 pub mod loss;
 pub mod preview;

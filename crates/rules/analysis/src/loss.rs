@@ -17,8 +17,8 @@ use leasehold_ledger::command::MemberChange;
 use leasehold_ledger::event::EventKind;
 use leasehold_ledger::id::{FeatureId, NodeId, PoolId, SetName, SiteName};
 use leasehold_ledger::{
-    ContractPhase, FailoverMode, Ledger, LicenseHolding, SetRecord, SetState, SetTable,
-    UNLIMITED_AUTONOMY_MS,
+    ContractPhase, FailoverMode, Ledger, LicenseHolding, SUSPICION_LEVEL, SetRecord, SetState,
+    SetTable, UNLIMITED_AUTONOMY_MS,
 };
 use leasehold_messages::GrantorReport;
 use leasehold_types::entitlement::SetKind;
@@ -307,9 +307,12 @@ impl<'a> LossScenario<'a> {
     pub fn activated_sets(self) -> Vec<&'a SetName> {
         let Self { ledger, lost, keeps_quorum, .. } = self;
         let sites = remaining_sites(ledger, lost);
-        // One node that withholds units is an outage of its site.
+        // One node that fails, or withholds units, is an outage of its site.
+        let is_suspected = !self.is_orderly && ledger.level() >= SUSPICION_LEVEL;
         let outage = lost.site(ledger).filter(|site| {
-            !sites.contains(site) || self.lost_holdings().any(|held| self.withholds(&held))
+            is_suspected
+                || !sites.contains(site)
+                || self.lost_holdings().any(|held| self.withholds(&held))
         });
         let activated = ledger.sets().iter().filter(|(name, set)| {
             // An isolated node can't tell which site has failed.
@@ -351,7 +354,7 @@ impl<'a> LossScenario<'a> {
         sets
     }
 
-    fn sets_afterwards(self) -> SetTable {
+    pub(crate) fn sets_afterwards(self) -> SetTable {
         let Self { ledger, lost, keeps_quorum, .. } = self;
         let mut sets = match lost.site(ledger) {
             Some(site) if !remaining_sites(ledger, lost).contains(site) => {
@@ -409,7 +412,10 @@ pub fn unreplaced_units_by_site(
 }
 
 /// The sites that have a node which may grant licenses and is not lost.
-fn remaining_sites<'a>(ledger: &'a Ledger, lost: &FailureDomain) -> BTreeSet<&'a SiteName> {
+pub(crate) fn remaining_sites<'a>(
+    ledger: &'a Ledger,
+    lost: &FailureDomain,
+) -> BTreeSet<&'a SiteName> {
     let live = ledger.connected_leases().map(|(node, _)| node);
     live.filter(|node| !lost.contains(ledger, *node))
         .filter_map(|node| ledger.site_of(node))
@@ -519,7 +525,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_node_leaves_its_site_up_if_another_node_there_may_grant_licenses() {
+    fn a_backup_set_replaces_a_lost_node_even_if_its_site_stays_up() {
         let sets = vec![
             production_set("all", &[("cpa", 10)]),
             backup_for("east", production_set("spare", &[("cpa", 3)])),
@@ -540,7 +546,7 @@ mod tests {
         open_next_lease(&mut ledger, 2, 1);
         assert_eq!(
             LossScenario::failure(&ledger, &lost, &witnesses()).impact_by_feature(&reports)["cpa"],
-            LossImpact { backup: 0, ..as_only_node }
+            as_only_node
         );
     }
 

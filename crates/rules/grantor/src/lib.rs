@@ -221,6 +221,11 @@ impl Grantor {
         self.lease.synced_version
     }
 
+    /// For a witness: sends each new checkout to another node, from the start.
+    pub fn refuse_new_checkouts(&mut self) {
+        self.is_draining = true;
+    }
+
     /// Stops granting new checkouts, and denies all requests in the queue. Running checkouts are
     /// still renewed.
     pub fn drain(&mut self, now: Now) {

@@ -215,6 +215,12 @@ pub enum Command {
     RevokeCertificate { id: CertificateId, holder: ShortText },
     /// Adds burst use to the days of the customer's calendar, except for seconds that were counted before.
     CountBurstUse { seconds: Vec<(Date, BurstSecond)> },
+    /// Makes a node an outage of its site until its next heartbeat, unless one later than `seq` was applied.
+    Suspect { node: NodeId, epoch: Epoch, seq: u64 },
+    /// A call has used a unit of this backup set, so its present activation counts.
+    CountActivation { set: SetName },
+    /// An operator decides whether two sites serve without a quorum.
+    SetTwoSites(crate::TwoSites),
 }
 
 impl Command {

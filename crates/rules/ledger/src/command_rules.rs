@@ -76,6 +76,8 @@ impl Command {
             Self::ConfirmStopped { .. } | Self::RecordBackup => (4, AnyNode, false),
             Self::RevokeCertificate { .. } => (4, AnyNode, true),
             Self::AggregateUsage { node, segment } => (segment.level(), Node(*node), false),
+            Self::Suspect { .. } | Self::CountActivation { .. } => (6, Leader, false),
+            Self::SetTwoSites(_) => (6, AnyNode, true),
             Self::CountBurstUse { .. } => (4, Leader, false),
             Self::CountReports { node, reports } => {
                 (reports.iter().map(EngineReport::level).max().unwrap_or(2), Node(*node), false)

@@ -82,6 +82,7 @@ pub use accounting::claims::Claim;
 pub use accounting::pools::{Pool, PoolSpec};
 pub use invariant::{InvariantViolation, check_transition};
 pub use leases::recovery::{ClosedLease, Closure, RecoveryEdit, RecoveryMode};
+pub use leases::suspicion::SUSPICION_LEVEL;
 pub use leases::timings_change::TimingsChange;
 pub use leases::unlimited::{AutonomyView, HolderStatus, HolderStep, UNLIMITED_AUTONOMY_MS};
 pub use record::days::UsageByDay;
@@ -97,6 +98,7 @@ pub use record::sign_ins;
 pub use record::usage::{AggregatedUsage, SeriesUsageTotals};
 pub use replica::{AppliedTimes, Replica};
 pub use sites::failover::{ActivationCause, ActivationEpisode, BackupSetState};
+pub use sites::layout::TwoSites;
 pub use sites::overrides::OverrideTarget;
 pub use sites::placement::{AwayPolicy, FailoverMode, HomeSetting, Placement, PlacementError};
 pub use sites::resident::{AutonomyReport, EpisodeAge, LocalActivation, UnlimitedSet};
@@ -174,6 +176,8 @@ pub struct Ledger {
     holders: leases::holders::HolderTable,
     #[serde(default, skip_serializing_if = "is_default")]
     revoked_certificates: BTreeSet<CertificateId>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    two_sites: TwoSites,
 }
 
 /// A node that was admitted to the cluster. A removed node stays in the ledger, so that its id is
@@ -190,6 +194,9 @@ pub struct NodeRecord {
     pub announced: Option<Announcement>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub configured: Option<command::MemberConfiguration>,
+    /// The newest lease whose units froze without a planned stop.
+    #[serde(default, skip_serializing_if = "is_default")]
+    failed_epoch: Epoch,
 }
 
 impl NodeRecord {
@@ -202,7 +209,14 @@ impl NodeRecord {
             fence: None,
             announced: None,
             configured: None,
+            failed_epoch: Epoch::default(),
         }
+    }
+
+    /// Whether the node only votes.
+    #[must_use]
+    pub fn is_witness(&self) -> bool {
+        self.announced.as_ref().is_some_and(|announced| !announced.grants_licenses)
     }
 }
 
@@ -218,6 +232,9 @@ pub struct LeaseRecord {
     /// stays live, because some license sets let the node keep granting for longer.
     #[serde(rename = "is_alone")]
     pub is_isolated: bool,
+    /// The leader has missed its heartbeats, or they show that it hangs. The next one clears this.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_suspected: bool,
     /// The ledger's version at which some of the node's allocations last froze although the lease
     /// continued. 0 if that never happened.
     #[serde(rename = "cut_at")]
@@ -372,6 +389,9 @@ impl Ledger {
                 self.record_configuration(*node, configuration)?;
             }
             Command::ConfirmStopped { node, epoch } => self.confirm_stopped(*node, *epoch),
+            Command::Suspect { node, epoch, seq } => self.suspect(*node, *epoch, *seq)?,
+            Command::CountActivation { set } => self.count_activation(set),
+            Command::SetTwoSites(decision) => self.set_two_sites(decision)?,
             Command::RecordBackup => self.record_backup(),
             Command::RevokeCertificate { id, holder } => self.revoke_certificate(*id, holder)?,
             Command::Holder { node, step } => self.apply_holder_step(*node, step)?,

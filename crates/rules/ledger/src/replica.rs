@@ -244,6 +244,9 @@ impl AppliedTimes {
             | Command::RecordConfiguration { .. }
             | Command::ConfirmStopped { .. }
             | Command::RecordBackup
+            | Command::Suspect { .. }
+            | Command::CountActivation { .. }
+            | Command::SetTwoSites(_)
             | Command::CountBurstUse { .. }
             | Command::RevokeCertificate { .. }
             | Command::Holder { .. }

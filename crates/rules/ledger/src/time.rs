@@ -131,6 +131,8 @@ const CHECKOUT_MOVE_MS: u64 = 1_000;
 /// The longest result of [`Timings::activation_delay_ms`]. Restarting a node takes less time than
 /// this.
 const MAX_ACTIVATION_DELAY_MS: u64 = 5_000;
+/// With short heartbeats, a slow network looks like a silent node. Callers have the time to wait for this long.
+const MIN_SUSPICION_MS: u64 = 2_000;
 /// One day: the longest duration allowed, so that no sum overflows.
 const MAX_DURATION_MS: u64 = 86_400_000;
 /// A node that is restored from a backup has no record of the checkouts granted since, and has to
@@ -158,6 +160,19 @@ impl Timings {
     #[must_use]
     pub fn end_lease_after_ms(&self) -> u64 {
         self.extend_for_drift(self.lease_ms)
+    }
+
+    /// After this time without a heartbeat, the leader suspects a node.
+    #[must_use]
+    pub fn suspicion_ms(&self) -> u64 {
+        self.heartbeat_ms.saturating_mul(2).max(MIN_SUSPICION_MS).min(self.lease_ms)
+    }
+
+    /// After this time without an acknowledgement, a node has probably lost the leader. It allows for one lost
+    /// heartbeat and a slow commit, which takes at most `election_max_ms`, because nodes replace a slower leader.
+    #[must_use]
+    pub fn response_overdue_ms(&self) -> u64 {
+        self.heartbeat_ms.saturating_mul(2).saturating_add(self.election_max_ms)
     }
 
     /// How long a leader must have been able to commit before it ends a lease. An election and this
@@ -198,7 +213,7 @@ impl Timings {
         Timings { checkout_ttl_ms, ..*self }.unfreeze_after_ms()
     }
 
-    /// How long a site must be down before backup sets (standby licenses) are activated for it.
+    /// Below format level 6: how long a site must be down before backup sets are activated for it.
     /// That is 5 s, so that a restart does not count as an outage, or less if the checkouts of that
     /// site would expire in the meantime.
     #[must_use]

@@ -109,7 +109,7 @@ pub enum AllocationResult {
     Recalling(UnitBreakdown),
     /// No unit is free anywhere.
     Exhausted(UnitBreakdown),
-    /// None of the pools serves this node at the moment.
+    /// None of the pools serves this node at the moment, or a backup set is about to open others.
     NotServed,
 }
 

@@ -47,6 +47,9 @@
     {{- fail (printf "removedNodes has %s, but replicas is %d: lower replicas. To bring that pod back, delete the claim data-%s, and take the name off the list" $node $replicas $node) -}}
   {{- end -}}
 {{- end -}}
+{{- if and .Values.witness (not .Values.members) -}}
+  {{- fail "witness is true, but members is empty, so no node would grant licenses: list the nodes of all sites" -}}
+{{- end -}}
 {{- with regexFind "(?m)^[ \\t]*\\[(node|cluster|http|log)\\]" .Values.extraConfig -}}
   {{- fail (printf "extraConfig has the section %s, which the chart writes: use the values timeZone, sites, members, external, extraHosts and log" (trim .)) -}}
 {{- else -}}

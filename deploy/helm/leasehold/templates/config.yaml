@@ -21,6 +21,9 @@ vendor.public.pem: {{ .Values.vendor.publicKey | quote }}
   {{- with $node.externalHost }}
   engine_address = "{{ . }}:7400"
   {{- end }}
+  {{- if $.Values.witness }}
+  witness = true
+  {{- end }}
   time_zone = {{ $.Values.timeZone | quote }}
   # The volume's own folder belongs to root.
   data_dir = "/var/lib/leasehold/data"

@@ -420,6 +420,7 @@ impl MemberProcess {
         let recorder = directory.clone();
         let identity = GrantorIdentity {
             config: GrantorConfig { node, site: peer.site.clone(), max_units_per_client: None },
+            is_witness: false,
             process,
             former_processes: directory.register_process(number),
             // No history changes the timings, so those in the backup are enough.

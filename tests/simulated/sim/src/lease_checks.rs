@@ -69,6 +69,9 @@ impl SimWorld {
             | Command::RecordConfiguration { .. }
             | Command::ConfirmStopped { .. }
             | Command::RecordBackup
+            | Command::Suspect { .. }
+            | Command::CountActivation { .. }
+            | Command::SetTwoSites(_)
             | Command::CountBurstUse { .. }
             | Command::RevokeCertificate { .. }
             | Command::Holder { .. }

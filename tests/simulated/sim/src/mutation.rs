@@ -390,6 +390,24 @@ mutations! {
     /// Autonomy: a node without a lease renews none of its calls.
     IsolatedHolderRefuses = ("isolated holders refuse renewals", 2_010_000_000)
         => [LOST_CALL_PREFIX],
+    /// Backup sets: they start only when the lease of a silent node has ended.
+    NoSuspicion = ("no node is suspected", 10)
+        => ["service: too many denials"],
+    /// Backup sets: a site is healthy although units of its dead node are frozen.
+    FrozenUnitsNoOutage = ("frozen units are no outage", 10)
+        => ["service: a site is healthy"],
+    /// Backup sets: callers get a final denial in the seconds before a suspicion.
+    RequestsNotHeld = ("requests don't wait for a backup set", 10)
+        => ["service: too many denials"],
+    /// Backup sets: a node without a leader starts its set only when its lease has ended.
+    ActivationWaitsForLease = ("a resident set waits for the lease's end", 29)
+        => ["service: too many denials"],
+    /// Backup sets: an activation does not count although calls have used it.
+    UseNotCounted = ("a used activation does not count", 10)
+        => ["service: backup units are in use"],
+    /// Caps: a tenant can't use a backup set, because a suspected node has its permits.
+    SuspectedPermitsNotLocked = ("permits of a suspected node deny callers", 40)
+        => ["service: too many denials"],
 }
 
 impl Mutation {

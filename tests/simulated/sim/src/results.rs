@@ -51,7 +51,7 @@ const CHECKS: [&str; 25] = [
      or in the reserve, for longer than 8 round trips and 0.3 s, at each denial",
     "a request does not overtake one at another node that has waited 2 s more than twice as long, \
      at each grant, if commits take at most 0.2 s",
-    "a backup set is active for a site that has been down under one leader for activate_after and \
+    "a backup set is active for a site that has been down under one leader for \
      2.5 s, unless operators ordered otherwise, each time the leader is checked",
     "an outage activates a backup set only while its site is down, after every command",
     "the reason of a denial agrees with the license sets in the node's ledger, at each denial",

@@ -112,6 +112,7 @@ pub(crate) async fn single_member_with_idle_grantor(
     let peer = Peer { address: "n1:7402".to_owned(), site, name: NODE.into(), incarnation };
     let identity = GrantorIdentity {
         config: GrantorConfig { node: NODE, site: peer.site.clone(), max_units_per_client: None },
+        is_witness: false,
         process: ProcessId([1; 16]),
         former_processes: Vec::new(),
         lost_checkout_ttl_ms: None,

@@ -53,6 +53,8 @@ struct NodeSection {
     admin_address: Option<Address>,
     #[serde(default = "super::utc")]
     time_zone: String,
+    #[serde(default)]
+    witness: bool,
 }
 
 const DEFAULT_DATA_DIR: &str = "/var/lib/leasehold";
@@ -100,6 +102,7 @@ impl ConfigFile {
             admin_address: node.admin_address.or_else(|| at_own_host(admin.listen)),
             peer_address: own_entry.or(node.peer_address),
             time_zone: node.time_zone,
+            is_witness: node.witness,
         };
         let dashboard = dashboard.transpose()?;
         Ok(NodeConfig {

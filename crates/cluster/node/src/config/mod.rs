@@ -91,6 +91,8 @@ pub struct NodeSettings {
     /// The customer's time zone, such as `Europe/Berlin`. It decides to which day usage is
     /// assigned.
     time_zone: String,
+    /// The node only votes. It leads only until another node can, and sends engines to the others.
+    pub is_witness: bool,
 }
 
 /// Where a node's id comes from. The first of these that has one counts.
@@ -313,7 +315,7 @@ impl NodeConfig {
             level: SupportedLevels::THIS_BUILD.highest,
             engine_address,
             admin_address,
-            grants_licenses: true,
+            grants_licenses: !self.node.is_witness,
             process,
             provenance,
             host: Some(collect_host_info()),

@@ -107,6 +107,7 @@ impl NodeConfig {
         section.add_derived("id", is_known.then(|| node.id()));
         section.add_derived("name", (is_known || node.name.is_some()).then(|| quoted(node.name())));
         section.add_required("site", quoted(&node.site));
+        section.add("witness", Some(node.is_witness), Some(false));
         section.add("time_zone", Some(quoted(&node.time_zone)), Some(quoted(utc())));
         section.add_required("data_dir", quoted_path(&node.data_dir));
         let [engines, admin] = self.advertised_addresses();

@@ -2,7 +2,7 @@
 //!
 //! The leader promotes learners that have caught up, and completes changes that an earlier leader
 //! left half done. It hands over leadership if its ledger has diverged, if its disk is slow, if it
-//! is being removed, or if it can't reach the vendor's server.
+//! is being removed, if it is a witness, or if it can't reach the vendor's server.
 
 use std::time::Duration;
 
@@ -81,6 +81,7 @@ impl Membership {
         self.step_down_if_diverged().await;
         self.step_down_if_disk_slow().await;
         self.step_down_if_removed().await;
+        self.step_down_if_witness().await;
         self.step_down_if_vendor_unreachable(last_seen_exchange).await;
         self.finish_joint_change().await;
         self.publish_own_address().await;
@@ -115,10 +116,11 @@ impl Membership {
         if faster.is_empty() {
             return;
         }
-        // A diverged node would hand leadership back.
+        // A diverged node or a witness would hand leadership back.
         let diverged =
             self.consensus.read(|replica| replica.divergence_detector.diverged_nodes(self.node));
-        let may_lead = |node| faster.contains(&node) && !diverged.contains(&node);
+        let may_lead =
+            |node| faster.contains(&node) && !diverged.contains(&node) && !self.is_witness(node);
         let Some(successor) = self.choose_successor(may_lead).await else { return };
         tracing::warn!(%successor, "this node leads, but its data disk is slow: it hands over leadership");
         self.step_down_for(successor).await;
@@ -132,6 +134,26 @@ impl Membership {
         }
         let Some(successor) = self.choose_successor(|_| true).await else { return };
         tracing::info!(%successor, "this node leads, but is being removed: it hands over leadership");
+        self.step_down_for(successor).await;
+    }
+
+    /// A witness is a small machine far from the engines, so it leads only while no other node can.
+    async fn step_down_if_witness(&self) {
+        // Each new leader has to listen before it ends a lease, and callers wait for its first decisions.
+        if !self.is_witness(self.node) || self.consensus.read(has_silent_lease_holder) {
+            return;
+        }
+        let may_lead = |node| {
+            self.consensus.read(|replica| {
+                let ledger = &replica.ledger;
+                // Otherwise that node would hand the leadership back.
+                ledger.is_live_and_connected(node)
+                    && ledger.is_report_backoff_over(node)
+                    && !replica.divergence_detector.diverged_nodes(self.node).contains(&node)
+            }) && !self.is_witness(node)
+        };
+        let Some(successor) = self.choose_successor(may_lead).await else { return };
+        tracing::info!(%successor, "this node leads, but is a witness: it hands over leadership");
         self.step_down_for(successor).await;
     }
 

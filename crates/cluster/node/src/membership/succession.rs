@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
 
 use futures::future::join_all;
+use leasehold_ledger::NodeRecord;
 use leasehold_ledger::id::NodeId;
 
 use super::Membership;
@@ -45,14 +46,19 @@ impl Membership {
         }
     }
 
+    pub(super) fn is_witness(&self, node: NodeId) -> bool {
+        self.consensus.read(|replica| replica.ledger.node(node).is_some_and(NodeRecord::is_witness))
+    }
+
     /// Chooses a successor among the voters that pass `may_lead`, respond, and are neither stopping
     /// nor being removed. It prefers, in this order, a voter:
     ///
     /// 1. whose ledger (the Raft state machine) has not diverged from most others,
-    /// 2. that has a live lease to grant licenses,
-    /// 3. that has not failed to reach the vendor,
-    /// 4. that has the longest log,
-    /// 5. that comes next by id, wrapping around: node 2 prefers node 3 to node 1.
+    /// 2. that is no witness,
+    /// 3. that has a live lease to grant licenses,
+    /// 4. that has not failed to reach the vendor,
+    /// 5. that has the longest log,
+    /// 6. that comes next by id, wrapping around: node 2 prefers node 3 to node 1.
     pub(super) async fn choose_successor(
         &self,
         may_lead: impl Fn(NodeId) -> bool,
@@ -76,7 +82,14 @@ impl Membership {
             let matched = matched.get(voter).copied().flatten();
             let has_failed = failed_to_report.contains(voter);
             let next_by_id = Reverse(voter.0.wrapping_sub(self.node.0));
-            (!diverged.contains(voter), live.contains(voter), !has_failed, matched, next_by_id)
+            (
+                !diverged.contains(voter),
+                !self.is_witness(*voter),
+                live.contains(voter),
+                !has_failed,
+                matched,
+                next_by_id,
+            )
         })
     }
 }

@@ -58,6 +58,7 @@ const REQUIRED_ROLES: &[(&str, Role)] = &[
     ("/leasehold.v1.Failover/ShowFailover", Viewer),
     ("/leasehold.v1.Failover/WhatIf", Viewer),
     ("/leasehold.v1.Failover/PlaceSet", Admin),
+    ("/leasehold.v1.Failover/SetTwoSites", Admin),
     ("/leasehold.v1.Failover/ActivateSet", Operator),
     ("/leasehold.v1.Failover/StandDownSet", Operator),
     ("/leasehold.v1.Failover/DrainSite", Operator),

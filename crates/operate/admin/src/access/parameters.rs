@@ -116,7 +116,7 @@ mod tests {
         let methods =
             methods.filter(|method| method.input().get_field_by_name("dry_run").is_some());
         let names: Vec<_> = methods.map(|method| method.name().to_owned()).collect();
-        assert_eq!(names, ["PlaceSet", "DrainSite", "ApplyPolicy", "Evict"]);
+        assert_eq!(names, ["PlaceSet", "SetTwoSites", "DrainSite", "ApplyPolicy", "Evict"]);
     }
 
     #[test]

@@ -14,7 +14,7 @@ use leasehold_grantor::GrantorStatus;
 use leasehold_ledger::event::OperatorOverride;
 use leasehold_ledger::id::NodeId;
 use leasehold_ledger::time::Moment;
-use leasehold_ledger::{ContractPhase, DrainOrder, Ledger};
+use leasehold_ledger::{ContractPhase, DrainOrder, Ledger, NodeRecord};
 use leasehold_node::floor;
 use leasehold_node::formation::Formation;
 use leasehold_storage::MembershipState;
@@ -128,6 +128,9 @@ impl Monitor {
         now: Moment,
     ) -> (Option<&'static str>, bool) {
         self.context.consensus.read(|replica| {
+            if replica.ledger.node(self.context.node).is_some_and(NodeRecord::is_witness) {
+                return (Some("this node is a witness, which only votes"), false);
+            }
             match IsolatedNode::new(&replica.ledger, self.context.node, grantor, now) {
                 Some(isolated) => (isolated.closed_reason(), isolated.is_out_of_service()),
                 None => (cluster_denial_reason(&replica.ledger), false),

@@ -295,8 +295,9 @@ fn sites_and_backups(ledger: &Ledger) {
     let backups = ledger.sets().iter().filter(|(_, set)| set.kind == SetKind::Backup);
     for (name, set) in backups {
         let label = [("set", name.to_string())];
-        gauge!("leasehold_backup_set_active", &label)
-            .set(bool_to_gauge(set.state == SetState::Active));
+        gauge!("leasehold_backup_set_active", &label).set(bool_to_gauge(
+            set.state == SetState::Active && !ledger.is_activation_unused(name),
+        ));
         // An episode is one period in which a backup set was in use.
         let episodes = ledger.episodes().filter(|episode| episode.set == *name).count();
         gauge!("leasehold_backup_set_episodes", &label).set(to_gauge(episodes as u64));

@@ -17,6 +17,7 @@ use leasehold_ledger::time::Timings;
 use leasehold_ledger::usage::journal::DroppedSegments;
 use leasehold_ledger::{
     ActivationCause, ExpiryKind, Level, NotServedReason, OverrideTarget, RecoveryMode, SetState,
+    TwoSites,
 };
 use leasehold_types::client_certificate::CertificateId;
 use leasehold_types::entitlement::Date;
@@ -138,6 +139,7 @@ fn kind_and_text(kind: &EventKind) -> KindAndText {
         EventKind::EvictionOrdered { calls } => eviction_ordered(calls.as_str()),
         EventKind::CertificateRevoked { id, holder } => certificate_revoked(*id, holder.as_str()),
         EventKind::SetPlaced { set } => set_placed(set),
+        EventKind::TwoSitesDecided(decision) => two_sites_decided(decision),
         EventKind::BackupStateChanged { set, state, causes } => {
             backup_state_changed(set, *state, causes)
         }
@@ -214,6 +216,20 @@ fn leaderless(for_ms: u64) -> KindAndText {
 /// A placement is the operators' setting for where a license set may be granted.
 fn set_placed(set: &SetName) -> KindAndText {
     ("set.placed", format!("an operator changed the placement of set {set}"))
+}
+
+fn two_sites_decided(decision: &TwoSites) -> KindAndText {
+    let text = match decision {
+        TwoSites::FailOver { production, standby } => {
+            format!(
+                "site {production} fails over to site {standby}: an operator states that no disk is cloned"
+            )
+        }
+        TwoSites::Declined | TwoSites::Undecided => {
+            "an operator declined the failover of two sites".to_owned()
+        }
+    };
+    ("cluster.two_sites", text)
 }
 
 fn lease_closed(node: NodeId, epoch: Epoch, units: u64) -> KindAndText {

@@ -33,7 +33,7 @@ use crate::service::orders::{
 };
 use crate::service::placement::{placement_from_wire, placement_warnings, wire_override};
 use crate::service::sets::wire_set_state;
-use crate::service::what_if;
+use crate::service::{two_sites, what_if};
 
 /// The longest time limit that an operator may set on a drain or on a manual activation. A failover
 /// drill rarely needs even a day. An order that should last for more than a year needs no limit.
@@ -114,6 +114,29 @@ impl Failover for FailoverService {
         let warnings =
             self.context.consensus.read(|replica| placement_warnings(&replica.ledger, &set));
         Ok(Response::new(v1::PlaceSetResponse { warnings, changes: Vec::new() }))
+    }
+
+    async fn set_two_sites(
+        &self,
+        request: Request<v1::SetTwoSitesRequest>,
+    ) -> Result<Response<v1::SetTwoSitesResponse>, Status> {
+        let order = parse_order(&request, &request.get_ref().reason)?;
+        let consensus = &self.context.consensus;
+        let (decision, was_so) = consensus.read(|replica| {
+            let decision = two_sites::decision(&replica.ledger, request.get_ref())?;
+            let was_so = *replica.ledger.two_sites() == decision;
+            Ok::<_, Status>((decision, was_so))
+        })?;
+        let command = Command::SetTwoSites(decision.clone());
+        let (ledger_after, _) = self.preview(&command)?;
+        if !request.get_ref().dry_run {
+            commit_order(&self.context, order, command).await?;
+            wait_until_applied(consensus, |ledger| *ledger.two_sites() == decision).await;
+        }
+        let homes = ledger_after.sets().iter().filter(|(_, set)| set.is_unlimited());
+        let homes = homes
+            .filter_map(|(name, set)| Some((name.to_string(), set.home.as_ref()?.to_string())));
+        Ok(Response::new(v1::SetTwoSitesResponse { homes: homes.collect(), was_so }))
     }
 
     async fn activate_set(

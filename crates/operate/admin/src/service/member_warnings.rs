@@ -8,7 +8,7 @@ use leasehold_consensus::{ConsensusStatus, Peer};
 use leasehold_display::format_count;
 use leasehold_ledger::command::MemberConfiguration;
 use leasehold_ledger::id::{NodeId, SetName, SiteName};
-use leasehold_ledger::{ContractPhase, HolderStatus, Ledger, NodeRecord, SetRecord};
+use leasehold_ledger::{ContractPhase, HolderStatus, Ledger, NodeRecord, SetRecord, TwoSites};
 use leasehold_types::entitlement::SetKind;
 use leasehold_wire::v1::WarningKind;
 
@@ -119,6 +119,12 @@ fn ignored_settings(node: NodeId, record: &NodeRecord, peer: Option<&Peer>) -> V
 type VotesBySite<'a> = BTreeMap<&'a SiteName, usize>;
 
 fn layout_warnings(ledger: &Ledger, raft: &ConsensusStatus) -> Vec<String> {
+    if *ledger.two_sites() == TwoSites::Declined && ledger.member_sites().len() == 2 {
+        return Vec::new();
+    }
+    if let Some(text) = super::two_sites::undecided_warning(ledger) {
+        return vec![text];
+    }
     let mut votes = VotesBySite::new();
     for voter in raft.voters.values() {
         *votes.entry(&voter.site).or_default() += 1;
@@ -222,14 +228,10 @@ mod tests {
             [&["east", "west"][..], &["east", "east", "west"], &["east", "east", "west", "west"]]
         {
             let mut ledger = ledger_with_backup(sites);
-            let text = texts(&ledger, sites);
-            for (set, home) in [("main", "east"), ("spare", "west")] {
-                assert!(
-                    text.contains(&format!("place {set} --home {home} --autonomy unlimited")),
-                    "{text}"
-                );
-                place_at_home(&mut ledger, set, home, UNLIMITED_AUTONOMY_MS);
-            }
+            assert!(texts(&ledger, sites).contains("cluster two-sites"));
+            place_at_home(&mut ledger, "main", "east", UNLIMITED_AUTONOMY_MS);
+            assert!(texts(&ledger, sites).contains("place spare --home west --autonomy unlimited"));
+            place_at_home(&mut ledger, "spare", "west", UNLIMITED_AUTONOMY_MS);
             assert_eq!(texts(&ledger, sites), "");
             assert!(ledger.placed_sets().is_empty());
         }

@@ -39,6 +39,7 @@ pub(crate) mod status;
 pub mod tenant_usage;
 pub mod tenants;
 mod timings;
+mod two_sites;
 pub mod usage;
 mod vendor_file;
 pub(crate) mod warnings;

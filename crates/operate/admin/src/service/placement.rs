@@ -14,7 +14,6 @@ use leasehold_display::format_duration;
 use leasehold_ledger::event::OperatorOverride;
 use leasehold_ledger::id::{SetName, SiteName};
 use leasehold_ledger::{AwayPolicy, FailoverMode, HomeSetting, Ledger, Placement, SetRecord};
-use leasehold_types::entitlement::SetKind;
 use leasehold_wire::v1::placement::Home as WireHome;
 use leasehold_wire::{parse_field, v1};
 use tonic::Status;
@@ -134,9 +133,7 @@ pub(crate) fn placement_warnings(ledger: &Ledger, name: &SetName) -> Vec<String>
     let mut warnings: Vec<String> = sites_without_nodes(ledger, set)
         .map(|site| format!("no node is in site {site}: is its name right?"))
         .collect();
-    if set.kind == SetKind::Backup && !ledger.can_save_running_calls(name) {
-        warnings.push(late_activation_warning(name));
-    }
+
     if set.is_resident_backup() && set.covers.iter().eq(&set.home) {
         warnings.push(format!(
             "set {name} covers only its own home, so it fails with that site: give it a home at another site"
@@ -165,13 +162,4 @@ pub(crate) fn placement_warnings(ledger: &Ledger, name: &SetName) -> Vec<String>
         warnings.extend(strict_caps_warning(ledger));
     }
     warnings
-}
-
-/// The warning that a backup set becomes active too late for the phone calls in progress at a site
-/// that fails: their checkouts expire first.
-fn late_activation_warning(name: &SetName) -> String {
-    format!(
-        "set {name} can take over only new calls: the calls that run when a site dies end before \
-         the set becomes active. Activate the set earlier, or give checkouts a longer lifetime"
-    )
 }

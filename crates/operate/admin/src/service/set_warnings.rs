@@ -1,8 +1,9 @@
-//! Warnings of settings that silently keep units from callers: names of sites that no node has, and
-//! autonomies that nobody has asked for.
+//! Warnings of settings that silently keep units from callers: names of sites that no node has, autonomies that
+//! nobody has asked for, and delays of backup sets.
 
 use std::collections::BTreeSet;
 
+use leasehold_display::format_duration;
 use leasehold_ledger::id::{SetName, SiteName};
 use leasehold_ledger::{ContractPhase, Ledger, SetRecord};
 use leasehold_types::entitlement::{ANY_SITE, SetKind};
@@ -19,7 +20,16 @@ pub(super) fn collect(ledger: &Ledger) -> impl Iterator<Item = Warning> {
         );
         (set, text)
     });
-    let of_sets = unknown_sites(ledger).into_iter().chain(implied);
+    let delayed = ledger.sets().iter().filter_map(|(set, _)| {
+        let delay_ms = ledger.placement(set)?.1.activate_after_ms.filter(|ms| *ms > 0)?;
+        let text = format!(
+            "backup set {set} starts only after an outage of {}, and callers may be denied meanwhile. To start it \
+             at once, run `leasehold set place {set} --activate auto --reason TEXT`",
+            format_duration(delay_ms)
+        );
+        Some((set, text))
+    });
+    let of_sets = unknown_sites(ledger).into_iter().chain(implied).chain(delayed);
     let of_sets =
         of_sets.map(|(set, text)| Warning::new(WarningKind::SetNotPlaced, text).about_set(set));
     let of_tenants = ledger.policy().tenants().values().filter_map(|tenant| {
@@ -35,9 +45,7 @@ pub(super) fn collect(ledger: &Ledger) -> impl Iterator<Item = Warning> {
 
 /// A set whose home or covered site is a typo serves nobody, or never becomes active.
 pub(super) fn unknown_sites(ledger: &Ledger) -> Vec<(&SetName, String)> {
-    let members = ledger.nodes().filter(|(_, node)| !node.removed);
-    let known: BTreeSet<&str> = members.map(|(_, node)| node.site.as_str()).collect();
-    let known = Vec::from_iter(known).join(", ");
+    let known = Vec::from_iter(ledger.member_sites().iter().map(|site| site.as_str())).join(", ");
     let mut warnings = Vec::new();
     for name in ledger.entitled_sets().iter().map(|set| &set.name) {
         let Some(set) = ledger.sets().get(name).filter(|set| set.contract != ContractPhase::Ended)

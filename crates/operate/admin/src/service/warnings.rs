@@ -378,7 +378,10 @@ fn override_warnings(ledger: &Ledger) -> Vec<Warning> {
         overrides.iter().any(|(target, _)| *target == OverrideTarget::Activated(name.clone()))
     };
     let active = ledger.sets().iter().filter(|(name, set)| {
-        set.kind == SetKind::Backup && set.state == SetState::Active && !is_manually_activated(name)
+        set.kind == SetKind::Backup
+            && set.state == SetState::Active
+            && !is_manually_activated(name)
+            && !ledger.is_activation_unused(name)
     });
     let active = active.map(|(name, _)| {
         let text = format!("backup set {name} is active: see `leasehold failover status`");

@@ -10,13 +10,14 @@
 
 use std::collections::BTreeMap;
 
+use leasehold_analysis::full_use;
 use leasehold_analysis::loss::{
     self, DisplacedConnections, FailureDomain, LossImpact, LossScenario, VoterHealth,
 };
 use leasehold_display::format_list;
 use leasehold_ledger::id::{FeatureId, NodeId};
 use leasehold_ledger::time::Timings;
-use leasehold_ledger::{Ledger, SetRecord, UNLIMITED_AUTONOMY_MS};
+use leasehold_ledger::{Ledger, SUSPICION_LEVEL, SetRecord, UNLIMITED_AUTONOMY_MS};
 use leasehold_node::peers::NodeReports;
 use leasehold_wire::v1;
 use tonic::Status;
@@ -44,11 +45,7 @@ pub(crate) fn what_if(
     let scenario = LossScenario { ledger, lost, keeps_quorum, is_orderly };
     let impacts = scenario.impact_by_feature(&live.reports);
     let losses = impacts.iter().map(|(feature, loss)| wire_loss(feature.to_string(), *loss));
-    let backups = scenario.activated_sets().into_iter();
-    let activation_delay_ms = backups.map(|name| ledger.activation_delay_ms(name)).max();
-    // Two delays begin when the leases of the lost nodes end. Backup sets (standby licenses) wait
-    // for their activation delay. The lost nodes' units stay *frozen*, so that no other node can
-    // grant them, until all of their checkouts must have expired.
+    // The lost nodes' units stay frozen until all of their checkouts must have expired.
     let lease_end_ms = timings.end_lease_after_ms();
     let mut warnings = Vec::new();
     if keeps_quorum {
@@ -61,13 +58,14 @@ pub(crate) fn what_if(
     if !is_orderly {
         warnings.extend(withheld_warnings(scenario, &timings));
         warnings.extend(late_backup_warning(scenario));
+        warnings.extend(small_backup_warning(scenario));
         warnings.extend(caps_warning(scenario));
     }
     warnings.extend(connections_warning(lost, &displaced));
     warnings.extend(vendor_contact_warning(ledger, lost, departure));
     Ok(v1::WhatIfResponse {
         losses: losses.collect(),
-        backup_in_ms: lease_end_ms + activation_delay_ms.unwrap_or(0),
+        backup_in_ms: backup_in_ms(scenario, &timings),
         frozen_for_ms: lease_end_ms + timings.unfreeze_after_ms(),
         complete: live.is_complete,
         warnings,
@@ -86,8 +84,8 @@ pub(crate) fn half_of_votes_warning(ledger: &Ledger, new_node: NodeId) -> Option
     }
     Some(format!(
         "with node {new_node}, site {site} has {site_votes} of {total_votes} votes: if that site fails, no majority is left, and \
-         nodes grant no licenses. Add a node in another site, too. With only two sites, give each a set with an unlimited \
-         autonomy instead: see docs/operate/two-data-centers.md"
+         nodes grant no licenses. Add a node in another site, too. With only two sites, run \
+         `leasehold cluster two-sites` instead: see docs/operate/two-data-centers.md"
     ))
 }
 
@@ -174,6 +172,36 @@ fn withheld_warnings(scenario: LossScenario<'_>, timings: &Timings) -> Vec<Strin
         format!("If {lost} fails, its units of set {} stay unavailable {end}.", format_list(sets))
     });
     warnings.collect()
+}
+
+/// How long after the failure the last backup set starts.
+fn backup_in_ms(scenario: LossScenario<'_>, timings: &Timings) -> u64 {
+    let LossScenario { ledger, keeps_quorum, .. } = scenario;
+    let outage_ms = if ledger.level() >= SUSPICION_LEVEL {
+        timings.suspicion_ms()
+    } else {
+        timings.end_lease_after_ms()
+    };
+    let resident = ledger.unlimited_sets();
+    let start_ms = |set| {
+        if keeps_quorum {
+            Some(outage_ms + ledger.activation_delay_ms(set))
+        } else {
+            resident.get(set)?.activation_silence_ms(timings)
+        }
+    };
+    scenario.activated_sets().into_iter().filter_map(start_ms).max().unwrap_or(outage_ms)
+}
+
+fn small_backup_warning(scenario: LossScenario<'_>) -> Option<String> {
+    let lacking = full_use::lacking_units(scenario);
+    (!lacking.is_empty() && !scenario.activated_sets().is_empty()).then(|| {
+        let units = lacking.iter().map(|(feature, units)| format!("{units} of {feature}"));
+        format!(
+            "The backup sets are not large enough: at full use, callers would lack {}.",
+            format_list(units)
+        )
+    })
 }
 
 fn late_backup_warning(scenario: LossScenario<'_>) -> Option<String> {
@@ -349,7 +377,7 @@ mod tests {
         assert_eq!(what_if_fails(&ledger, 1).losses[0].uncovered, 4);
         place_at_home(&mut ledger, "spare", "west", UNLIMITED_AUTONOMY_MS);
         let v1::WhatIfResponse { losses, backup_in_ms, warnings, .. } = what_if_fails(&ledger, 1);
-        assert_eq!((losses[0].backup, losses[0].uncovered, backup_in_ms), (10, 0, 15_100));
+        assert_eq!((losses[0].backup, losses[0].uncovered, backup_in_ms), (10, 0, 3_000));
         assert!(warnings[0].ends_with("set spare at west without a time limit."), "{warnings:?}");
     }
 

@@ -28,10 +28,8 @@ pub struct Relief {
     pub most_lent: u64,
 }
 
-/// The set must be active this long after the demo kills a node. The node's lease expires within
-/// 10 s, the cluster waits another 5 s before it activates the set, and the demo needs up to 2 s to
-/// observe that.
-const MAX_ACTIVATION_DELAY_MS: u64 = 17_000;
+/// The set must be active this long after the demo kills a node: a suspicion, an election, and the demo's polls.
+const MAX_ACTIVATION_DELAY_MS: u64 = 7_000;
 
 impl Relief {
     /// Updates the times and the peak from one poll of the cluster.

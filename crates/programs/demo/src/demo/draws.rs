@@ -6,7 +6,7 @@
 //! free.
 //!
 //! At the end of the demo, one client checks out all units at the same time, to show that each is
-//! free again.
+//! free again, and that a full pool denies.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 
 use super::SITES;
 use super::engines::Engines;
-use super::licenses::{HOME_SITE, PROBE_FEATURES};
+use super::licenses::{HOME_SITE, LINE_FEATURES, PROBE_FEATURES};
 
 /// The engines that measure draws, one for each site. They are idle most of the time.
 #[derive(Debug)]
@@ -136,6 +136,10 @@ pub(super) async fn check_out_all_units(
             }
         }
     }
+    if missing.is_empty() {
+        let one_more = client.checkout(&[(LINE_FEATURES[0], 1)]).await;
+        anyhow::ensure!(one_more.is_err(), "a caller got a license although all were in use");
+    }
     // Dropping a `Guard` checks its units in.
     drop(checkouts);
     client.flush().await;
@@ -145,7 +149,7 @@ pub(super) async fn check_out_all_units(
 /// Returns the line of the summary. `missing` is the result of [`check_out_all_units`].
 pub(super) fn free_again_text(missing: &BTreeMap<String, u64>) -> String {
     if missing.is_empty() {
-        return "every unit of every feature could be checked out once more".to_owned();
+        return "every unit of every feature could be checked out, and no more".to_owned();
     }
     let missing = missing.iter().map(|(feature, units)| format!("{units} of {feature}"));
     format!("FAILED: {} could not be checked out", missing.collect::<Vec<_>>().join(", "))

@@ -1,6 +1,6 @@
 //! The demo's load: simulated speech engines. Each has its own SDK client and one recognizer. Most
 //! are a phone line with one call after another, which keeps their recognizer at a fixed load. Calls
-//! for the scarce recognizer arrive as a Poisson process.
+//! for the walk-in recognizer arrive as a Poisson process.
 //!
 //! A call checks out a license for a recognizer and a voice together, holds it for a while and
 //! checks it in. The call is *lost* if its license lapses (expires without a renewal) before it
@@ -19,12 +19,12 @@ use leasehold_local_cluster::use_log::{FailedCall, UseLog};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::licenses::{SCARCE_FEATURE, next_call_features, recognizers};
+use super::licenses::{WALK_IN_FEATURE, next_call_features, recognizers};
 
 /// How long phone calls last. Many outlive a checkout's lifetime of 30 s.
 pub(super) const MIN_CALL_DURATION: Duration = Duration::from_secs(2);
 pub(super) const MAX_CALL_DURATION: Duration = Duration::from_secs(60);
-/// The mean time between two calls of an engine with the scarce recognizer. It equals the mean
+/// The mean time between two calls of an engine with the walk-in recognizer. It equals the mean
 /// duration of a call, so that the engine has one call at a time on average.
 const MEAN_ARRIVAL_INTERVAL: Duration = Duration::from_secs(17);
 /// Each engine's first call arrives within this time. Not all arrive at once, because each of them
@@ -76,8 +76,6 @@ pub struct CallCounts {
 pub struct GrantedCheckout {
     /// The index of the engine's own site.
     pub site: usize,
-    /// Whether the call needed the scarce feature, which has too few units on purpose.
-    pub is_scarce: bool,
     pub asked_ms: u64,
     pub granted_ms: u64,
     /// How long the checkout took. This is more precise than the difference of the two times.
@@ -235,7 +233,7 @@ impl DemoEngine {
             let features = next_call_features(self.recognizer, &mut rng);
             let call_duration = rng.log_uniform(MIN_CALL_DURATION, MAX_CALL_DURATION);
             let call = self.clone().run_call(features, call_duration);
-            if self.recognizer == SCARCE_FEATURE {
+            if self.recognizer == WALK_IN_FEATURE {
                 next_call_at += rng.exponential(MEAN_ARRIVAL_INTERVAL);
                 calls.spawn(call);
             } else {
@@ -260,7 +258,7 @@ impl DemoEngine {
                 if self.recording == CallLogging::EachCall {
                     self.outcomes.lock().granted.push(GrantedCheckout {
                         site: self.site,
-                        is_scarce: self.recognizer == SCARCE_FEATURE,
+
                         asked_ms,
                         granted_ms,
                         took,

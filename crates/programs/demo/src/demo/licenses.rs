@@ -3,7 +3,7 @@
 //!
 //! A *unit* is one concurrent use of a feature. The customer has three license sets: a floating
 //! production set for all sites, a production set for one home site, and a backup set that is
-//! active only while one of the other sites is down. Most numbers of units scale with the number of
+//! active only while a site has an outage. Most numbers of units scale with the number of
 //! engines, the simulated speech servers that handle the calls.
 
 use std::collections::BTreeMap;
@@ -28,10 +28,9 @@ struct FeatureProfile {
 pub(super) const HOME_SITE: &str = "west";
 /// The production set of [`HOME_SITE`]: `(feature, units for each 1000 engines)`. If the engines
 /// there need more units, they get them from the floating set.
-const HOME_SET_UNITS: (&str, u64) = (SCARCE_FEATURE, 30);
-/// A feature with too few units, so that some checkouts are denied. Its units move between nodes
-/// all the time.
-pub(super) const SCARCE_FEATURE: &str = "asr.tier4";
+const HOME_SET_UNITS: (&str, u64) = (WALK_IN_FEATURE, 30);
+/// A recognizer whose calls arrive at random, and overlap. It has units to spare.
+pub(super) const WALK_IN_FEATURE: &str = "asr.tier4";
 /// The name of the backup set.
 pub(super) const BACKUP_SET_NAME: &str = "spare";
 /// The name of the floating set.
@@ -55,8 +54,8 @@ const fn feature_profile(
 
 /// The recognizers that are loaded to 70, 90 and 100 % of their units.
 pub(super) const LINE_FEATURES: [&str; 3] = ["asr.tier1", "asr.tier2", "asr.tier3"];
-/// The floating units of the scarce recognizer, for each 1000 engines. 133 of those use it.
-const SCARCE_UNITS: (&str, u64) = (SCARCE_FEATURE, 110);
+/// The floating units of that recognizer, for each 1000 engines. 133 of those use it.
+const WALK_IN_UNITS: (&str, u64) = (WALK_IN_FEATURE, 500);
 /// A phone call needs a recognizer, and one of these. The two numbers are the units for each 1000
 /// engines, and the percentage of calls. Each voice has more than twice the units that are in use on
 /// average, so that only the recognizer decides whether a caller is served.
@@ -78,12 +77,12 @@ fn line_feature_units(engines: usize) -> usize {
 }
 
 /// Returns the recognizer of each engine. Of 300 engines, 70, 90 and 100 have one of the
-/// [`LINE_FEATURES`], and the other 40 the scarce one.
+/// [`LINE_FEATURES`], and the other 40 the walk-in one.
 pub(super) fn recognizers(engines: usize) -> impl Iterator<Item = &'static str> {
     let units = line_feature_units(engines);
     let loads = LINE_FEATURES.into_iter().zip(LOAD_PERCENTS);
     let lines = loads.flat_map(move |(feature, percent)| repeat_n(feature, units * percent / 100));
-    lines.chain(repeat(SCARCE_FEATURE)).take(engines)
+    lines.chain(repeat(WALK_IN_FEATURE)).take(engines)
 }
 
 /// Returns the later order in the form in which the vendor's staff enters it.
@@ -92,16 +91,14 @@ pub(super) fn later_order_argument() -> String {
     format!("{FLOATING_SET_NAME}:{feature}=+{units}")
 }
 
-/// Returns the orders that end all shortages while no site is down. The fullest recognizers get so few
-/// spare units that the loss of a site needs the backup set.
+/// Returns orders for the fullest recognizers. They get so few spare units that the loss of a site needs the
+/// backup set.
 pub(super) fn spare_order_arguments(engines: usize) -> impl Iterator<Item = String> {
     let [_, at_90_percent, at_100_percent] = LINE_FEATURES;
-    [(at_90_percent, 20), (at_100_percent, 50), (SCARCE_FEATURE, 400)].into_iter().map(
-        move |units| {
-            let (feature, units) = scale_to_engines(units, engines);
-            format!("{FLOATING_SET_NAME}:{feature}=+{units}")
-        },
-    )
+    [(at_90_percent, 20), (at_100_percent, 50)].into_iter().map(move |units| {
+        let (feature, units) = scale_to_engines(units, engines);
+        format!("{FLOATING_SET_NAME}:{feature}=+{units}")
+    })
 }
 
 /// Returns the units of the production sets after all orders, by feature. Unlike the backup set's
@@ -135,11 +132,11 @@ pub(super) fn entitled_with_backup(engines: usize) -> BTreeMap<String, u64> {
     entitled
 }
 
-/// The backup set has a site's share of each recognizer. The other features have enough to spare.
+/// The backup set has all units of each recognizer once more. The other features have enough to spare.
 fn backup_set_units(engines: usize) -> impl Iterator<Item = (&'static str, u64)> {
     let entitled = entitled(engines);
-    let recognizers = LINE_FEATURES.into_iter().chain([SCARCE_FEATURE]);
-    recognizers.map(move |feature| (feature, entitled[feature].div_ceil(SITES.len() as u64)))
+    let recognizers = LINE_FEATURES.into_iter().chain([WALK_IN_FEATURE]);
+    recognizers.map(move |feature| (feature, entitled[feature]))
 }
 
 /// Returns the units that all sites may use from the start, by feature.
@@ -151,7 +148,7 @@ pub(super) fn floating_set_units(engines: usize) -> BTreeMap<String, u64> {
         .chain(
             LINE_FEATURES.map(|feature| (feature.to_owned(), line_feature_units(engines) as u64)),
         )
-        .chain([scale_to_engines(SCARCE_UNITS, engines)])
+        .chain([scale_to_engines(WALK_IN_UNITS, engines)])
         .chain(PROBE_FEATURES.map(|feature| (feature.to_owned(), PROBE_FEATURE_UNITS)))
         .collect()
 }
@@ -189,20 +186,19 @@ fn pick_feature(profiles: &'static [FeatureProfile], rng: &mut SeededRng) -> &'s
     profiles[0].feature
 }
 
-/// Returns the first order: a floating production set, one for `west`, and a backup set for the
-/// other sites.
+/// Returns the first order: a floating production set, one for `west`, and a backup set for all sites.
 ///
 /// # Errors
 /// If this machine's date is out of range.
 pub fn sets(engines: usize) -> anyhow::Result<Vec<LicenseSet>> {
     let floating = floating_set_units(engines);
     let (home_feature, home_units) = scale_to_engines(HOME_SET_UNITS, engines);
-    let covers: Vec<&str> = SITES.into_iter().filter(|site| *site != HOME_SITE).collect();
+
     let floating_units = floating.iter().map(|(feature, units)| (feature.as_str(), *units));
     Ok(vec![
         production_set(FLOATING_SET_NAME, None, floating_units)?,
         production_set(HOME_SITE, Some(HOME_SITE), [(home_feature.as_str(), home_units)])?,
-        backup_set(BACKUP_SET_NAME, &covers, backup_set_units(engines))?,
+        backup_set(BACKUP_SET_NAME, &SITES, backup_set_units(engines))?,
     ])
 }
 
@@ -235,7 +231,7 @@ mod tests {
         let lines = |feature| recognizers(300).filter(|used| *used == feature).count();
         let loads = LINE_FEATURES.map(|feature| (lines(feature), units[feature]));
         assert_eq!(loads, [(70, 100), (90, 100), (100, 100)]);
-        assert_eq!((lines(SCARCE_FEATURE), recognizers(1).count()), (40, 1));
+        assert_eq!((lines(WALK_IN_FEATURE), recognizers(1).count()), (40, 1));
     }
 
     #[test]

@@ -33,6 +33,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+
 pub use backup_activity::Relief;
 pub use billing_check::Metered;
 pub use cluster::Cluster;
@@ -162,7 +163,7 @@ async fn hand_over(
     dashboard: &DashboardProxy,
     screen: &mut Screen,
 ) -> anyhow::Result<!> {
-    // A lasting shortage would keep the dashboard red, and hide what a failover does.
+    // Full pools would keep a warning on the dashboard, and hide what a failover does.
     for (number, units) in (1..).zip(licenses::spare_order_arguments(plan.engines)) {
         cluster.vendor.order_units(&format!("spare units {number}"), &units)?;
     }

@@ -21,7 +21,7 @@ use super::backup_activity::Relief;
 use super::cluster::Cluster;
 use super::draws::{self, DrawProbes};
 use super::engines::Engines;
-use super::licenses::{BACKUP_SET_NAME, HOME_SITE, LATER_ORDER, later_order_argument};
+use super::licenses::{BACKUP_SET_NAME, LATER_ORDER, later_order_argument};
 use super::observer::{
     ClusterObservation, ClusterObserver, MovedCalls, node_id_at, own_node_status,
 };
@@ -105,8 +105,7 @@ type ScheduledTimelineAction = (Duration, TimelineAction);
 /// that is due.
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the follower stays down. This is longer than its lease of 10 s, so that its units move
-/// to other nodes. It is also long enough to activate the backup set, the extra units that the
-/// customer may use while a site is down.
+/// to other nodes.
 const FOLLOWER_DOWNTIME: Duration = Duration::from_secs(20);
 /// How long the killed leader stays down. It runs again before its lease ends.
 const LEADER_DOWNTIME: Duration = Duration::from_secs(4);
@@ -235,6 +234,7 @@ impl<'a> DemoTimeline<'a> {
             "the calls end; once the killed nodes' units are back, a check takes every license",
         )?;
         let started_ms = self.outages.iter().map(|outage| outage.started_ms).max().unwrap_or(0);
+        let mut is_stood_down = false;
         let hung_up_ms = self.engines.clock.now();
         let mut ticks = tokio::time::interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -244,9 +244,19 @@ impl<'a> DemoTimeline<'a> {
             < since_ms(self.backup_activity.is_in_use()) + MAX_RECOVERY_MS
         {
             ticks.tick().await;
-            if self.observe().await?.frozen_units() == Some(0) && !self.backup_activity.is_in_use()
-            {
+            if self.observe().await?.frozen_units() != Some(0) {
+                continue;
+            }
+            if !self.backup_activity.is_in_use() {
                 break;
+            }
+            if !std::mem::replace(&mut is_stood_down, true) {
+                self.print_message(
+                    "leasehold failover stand-down: this spares the 30 s until the outage ends",
+                )?;
+                self.cluster
+                    .command(0, &["failover", "stand-down", BACKUP_SET_NAME, "--reason", "demo"])
+                    .await?;
             }
         }
         Ok(())
@@ -271,7 +281,8 @@ impl<'a> DemoTimeline<'a> {
         match action {
             TimelineAction::PlaceLaterOrder => self.place_later_order().await,
             TimelineAction::KillFollower => {
-                self.kill(self.pick_follower(observation), observation).await
+                let follower = usize::from(observation.leader() == Some(0));
+                self.kill(follower, observation).await
             }
             TimelineAction::KillLeader => {
                 // Also stop the vendor's server (the License Node), to show that a failover works
@@ -295,15 +306,6 @@ impl<'a> DemoTimeline<'a> {
         self.print_message(&format!(
             "leasehold cloud sync: the cluster gets {units} more units of {feature} from the vendor"
         ))
-    }
-
-    /// Returns a node that is not the leader. If possible, it is not at [`HOME_SITE`], because the
-    /// backup set only covers the other sites.
-    fn pick_follower(&self, observation: &ClusterObservation) -> usize {
-        let nodes = self.cluster.nodes();
-        let is_follower = |index: &usize| observation.leader() != Some(*index);
-        let is_covered_by_backup = |index: &usize| nodes[*index].site != HOME_SITE;
-        (0..nodes.len()).filter(is_follower).max_by_key(is_covered_by_backup).unwrap_or(0)
     }
 
     /// Kills a node, and records the load at that moment for the summary.

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use leasehold_display::set_state_label;
+use leasehold_display::{format_count, set_state_label};
 use leasehold_local_cluster::vendor::{backup_set, production_set};
 use leasehold_wire::v1;
 use serde::Serialize;
@@ -56,11 +56,17 @@ impl TwoSitesReport {
     #[must_use]
     pub fn text(&self) -> String {
         let Self { calls_granted, calls_denied, calls_lost, .. } = self;
+        let denied = if *calls_denied == 0 {
+            "No callers".to_owned()
+        } else {
+            format_count(*calls_denied, "caller")
+        };
         format!(
             "\nVerdict: {}. West served new callers {} after the kill, without an operator.\n\
-             {calls_granted} calls were granted, {calls_denied} denied, and {calls_lost} lost their license.\n",
+             {denied} of {} were turned away, and {calls_lost} running calls lost their license.\n",
             if self.is_good { "good" } else { "BAD" },
-            super::summary::format_seconds(self.failover_ms)
+            super::summary::format_seconds(self.failover_ms),
+            *calls_granted as u64 + calls_denied
         )
     }
 }
@@ -85,12 +91,9 @@ async fn fail_over_and_back(
         backup_set(BACKUP_SET_NAME, &["east"], units())?,
     ];
     let configs = bootstrap::bootstrap_with(&sets, cluster, screen).await?;
-    for (set, home) in [("production", "east"), (BACKUP_SET_NAME, "west")] {
-        let place =
-            ["set", "place", set, "--home", home, "--autonomy", "unlimited", "--reason", "demo"];
-        cluster.command(EAST, &place).await?;
-        screen.note(&format!("leasehold {}", place.join(" ")))?;
-    }
+    let command = ["cluster", "two-sites", "--production", "east", "--disks-never-cloned"];
+    cluster.command(EAST, &command).await?;
+    screen.note(&format!("leasehold {}", command.join(" ")))?;
     let mut engines =
         Engines::start(plan.engines, &configs[..=EAST], cluster.vendor_keys()?, getrandom::u64()?)?;
     let is_armed =

@@ -21,6 +21,7 @@ use super::admin::{AdminOptions, BOOTSTRAP_TIMEOUT, check_address};
 use super::certificate::{self, CertificateOptions};
 use super::leaderless::LeaderCheck;
 use super::print::{hex, print_notice};
+use super::two_sites::{self, TwoSitesOptions};
 use super::{AdminTarget, Failure, Output};
 
 #[derive(Debug, Subcommand)]
@@ -33,6 +34,8 @@ pub(super) enum ClusterCommand {
     Join(JoinOptions),
     /// Shows the cluster's timings. With options, changes them while the cluster runs.
     Timings(SetTimingsOptions),
+    /// Lets two data centers fail over without a quorum, with today's license sets and all later ones.
+    TwoSites(TwoSitesOptions),
     /// Shows the cluster's format level, which rises a day after all nodes were upgraded. After
     /// that, no node can go back to its former version.
     Level(LevelOptions),
@@ -134,6 +137,7 @@ pub(super) async fn run(command: ClusterCommand, output: Output) -> Result<(), F
             output.print(&joined, |joined| format!("joined cluster {}\n", joined.cluster))
         }
         ClusterCommand::Timings(options) => show_or_set_timings(&options, output).await,
+        ClusterCommand::TwoSites(options) => two_sites::run(options, output).await,
         ClusterCommand::Certificate(options) => certificate::run(options, output).await,
         ClusterCommand::Level(options) => show_or_raise_level(&options, output).await,
     }

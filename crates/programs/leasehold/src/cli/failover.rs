@@ -237,7 +237,7 @@ impl From<v1::SiteRecord> for FailoverSiteRow {
             (Some(drain), _) => ("drained", drain_text(drain)),
             (None, _) if !up => ("down", String::new()),
             (None, _) if !is_healthy => {
-                let note = "an isolated, restarting, fenced or replaced node keeps units";
+                let note = "a silent, failed, restarting or fenced node keeps units";
                 ("withholding", note.to_owned())
             }
             (None, Some(ms)) => {

@@ -56,6 +56,7 @@ mod tenant_history;
 #[cfg(test)]
 mod tests;
 mod timespan;
+mod two_sites;
 mod usage;
 mod usage_months;
 mod usage_sets;

@@ -8,13 +8,11 @@
 //! overrides it.
 
 use clap::{Args, Subcommand, ValueEnum};
-use leasehold_display::describe_burst_limit;
 use leasehold_display::{
-    UNLIMITED_AUTONOMY_MS, format_duration, new_table, outside_term_name, render_table,
-    set_kind_name, set_state_name,
+    UNLIMITED_AUTONOMY_MS, describe_burst_limit, format_duration, new_table, outside_term_name,
+    render_table, set_kind_name, set_state_name,
 };
 use leasehold_wire::v1;
-
 use serde::Serialize;
 
 use super::admin::AdminOptions;
@@ -121,9 +119,6 @@ struct BackupOptions {
     /// Who returns the set to standby: the cluster (auto), or only operators (manual).
     #[arg(long, value_name = "WHO")]
     stand_down: Option<ModeArgument>,
-    /// How long a site must be down before the set becomes active.
-    #[arg(long, value_name = "TIME", value_parser = timespan::parse_or_zero)]
-    activate_after: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -301,7 +296,7 @@ impl PlaceOptions {
             covers: if backup.covers.is_empty() { before.covers } else { backup.covers.clone() },
             activate: mode(backup.activate, before.activate),
             stand_down: mode(backup.stand_down, before.stand_down),
-            activate_after_ms: backup.activate_after.or(before.activate_after_ms),
+            activate_after_ms: before.activate_after_ms.filter(|_| backup.activate.is_none()),
             autonomy_ms: production.autonomy.or(before.autonomy_ms),
             serve_at: if backup.serve_at.is_empty() {
                 before.serve_at

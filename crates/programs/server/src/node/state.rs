@@ -68,6 +68,7 @@ pub(super) async fn open_state(
     let directory = Arc::new(Mutex::new(directory));
     let identity = GrantorIdentity {
         config: GrantorConfig { node, site, max_units_per_client: config.engines.units_max() },
+        is_witness: config.node.is_witness,
         process,
         former_processes,
         lost_checkout_ttl_ms,

@@ -36,6 +36,7 @@
 //! | 10.1 s | The leader ends X's lease. |
 //! | 11 s | The next view shows that. The reclaim succeeds, and the engine gets a new receipt. |
 
+use leasehold_ledger::SetState;
 use leasehold_ledger::command::{ActionOutcome, ActionRefusal, AllocationAction};
 use leasehold_ledger::id::{CheckoutId, NodeId};
 use leasehold_ledger::policy::CallTag;
@@ -129,11 +130,22 @@ impl Grantor {
 
     /// Whether a call must keep its unlimited production units at their healthy home. Engines move calls to their
     /// own site, and if that then dies with the quorum, the home lacks those units for the whole outage.
+    /// A call on an active resident backup set stays, too, if this node is busy.
     /// A call whose renewal is overdue may move, because its engine may reach no other node.
     fn should_stay_at_home(&self, now: Now, receipt: &Receipt, age_ms: u64) -> bool {
+        let is_busy = |line: &ReceiptLine| {
+            let feature = self.catalog.feature_of(line);
+            let balance =
+                feature.and_then(|it| self.pools.feature_balance(&self.catalog, now.steady, it));
+            balance.is_some_and(|balance| balance.free < balance.in_use)
+        };
         let belongs_elsewhere = |line: &ReceiptLine| {
             self.catalog.set_of(line.pool).is_some_and(|set| {
-                set.stays_at_home() && set.home.as_ref() != Some(&self.config.site)
+                // The call would keep its backup units, too, for a TTL. At a busy site, new callers need both.
+                let would_double =
+                    set.is_resident_backup() && set.state == SetState::Active && is_busy(line);
+                (set.stays_at_home() || would_double)
+                    && set.home.as_ref() != Some(&self.config.site)
             })
         };
         receipt.node != self.config.node

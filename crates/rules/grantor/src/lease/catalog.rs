@@ -83,7 +83,7 @@ impl CatalogCache {
             || sets.any(|set| set.is_resident_backup() && set.state != SetState::Standby)
     }
 
-    /// The pool's set and its delay, if an isolated node may activate it today.
+    /// The pool's set and the silence that activates it, if a node may do so today.
     pub(crate) fn local_activation_delay(&self, pool: PoolId) -> Option<(&SetName, u64)> {
         let (name, set) = self.catalog.unlimited_sets.get_key_value(&self.spec(pool)?.set)?;
         let is_running = match self.set_of(pool)?.contract {
@@ -91,7 +91,7 @@ impl CatalogCache {
             ContractPhase::Running => true,
             ContractPhase::Ended => false,
         };
-        is_running.then_some((name, set.activate_after_ms?))
+        is_running.then_some((name, set.activation_silence_ms(self.timings())?))
     }
 
     pub(crate) fn set_of(&self, pool: PoolId) -> Option<&SetRecord> {

@@ -115,13 +115,9 @@ impl LeaseRenewer {
         confirmed_at.is_some_and(|at| now.since(at) <= timings.heartbeat_ms.saturating_mul(2))
     }
 
-    /// Whether heartbeats have gone unanswered for unusually long. The limit allows for one lost
-    /// heartbeat and a slow commit. A commit takes at most `election_max_ms`, because nodes replace
-    /// a leader that is slower.
+    /// Whether heartbeats have gone unanswered for unusually long.
     pub(crate) fn is_response_overdue(&self, now: Moment, timings: &Timings) -> bool {
-        let max_normal_ms =
-            timings.heartbeat_ms.saturating_mul(2).saturating_add(timings.election_max_ms);
-        self.local.confirmed_at().is_none_or(|at| now.since(at) > max_normal_ms)
+        self.local.confirmed_at().is_none_or(|at| now.since(at) > timings.response_overdue_ms())
     }
 
     /// Whether another process of this node has a lease.

@@ -108,8 +108,8 @@ impl Grantor {
                     Some(self.shortage_denial(line, scope, *breakdown))
                 }
                 // `NotServed`: the leader says that this node may use none of the pools, although
-                // the local catalog allows it. So that catalog is stale, and the next one will give
-                // the reason. In the other cases, units may still come.
+                // the local catalog allows it. The next catalog will give the reason, or open a
+                // backup set. In the other cases, units may still come.
                 AllocationResult::NotServed
                 | AllocationResult::Fulfilled
                 | AllocationResult::Recalling { .. } => None,

@@ -206,6 +206,12 @@ impl PermitQueue {
         }
     }
 
+    pub(super) fn forget_shortage(&mut self, pool: PoolId) {
+        if let Some(queue) = self.by_cap.get_mut(&pool) {
+            queue.shortage = None;
+        }
+    }
+
     /// The leader's last report of too few permits, if it was asked at `since` or later.
     pub(super) fn shortage_since(&self, pool: PoolId, since: Moment) -> Option<UnitBreakdown> {
         let (asked_at, breakdown) = self.by_cap.get(&pool)?.shortage?;

@@ -240,8 +240,11 @@ impl TenantState {
                     let waiters = no_wait.filter_map(|id| self.permit_queue.get(id));
                     waiters.map(|(waiter, _)| certain_at(waiter)).find(|at| *at > asked_at)
                 }
-                // The cap is gone, as the next catalog will say.
-                AllocationResult::NotServed => None,
+                // The cap is gone, or is about to grow with a backup set.
+                AllocationResult::NotServed => {
+                    self.permit_queue.forget_shortage(pool);
+                    None
+                }
             };
             if let Some(poll_at) = poll_at {
                 self.permit_queue.poll_by(poll_at.max(now), pool);

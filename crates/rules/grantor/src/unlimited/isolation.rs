@@ -1,8 +1,8 @@
 //! What a node with unlimited units decides in the leader's place: it activates resident backup sets, starts and
 //! ends contracts, and counts the time without contact to the vendor.
 //!
-//! An [`Isolation`] begins when the lease is over, and is on the disk. It ends only when the ledger has adopted
-//! it, and the node has the catalog that shows this. Otherwise a returning link would switch off the units that
+//! An [`Isolation`] begins when the lease is over, or earlier if a backup set is due, and is on the disk. It ends
+//! only when the ledger has adopted it, and the node has the catalog that shows this. Otherwise a returning link would switch off the units that
 //! carry all calls.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,6 +57,8 @@ pub(crate) struct AutonomyState {
     pub(crate) isolation: Option<Isolation>,
     pub(crate) served_before_restart: Vec<Range<u64>>,
     adoption: Adoption,
+    /// The lease has run out during this isolation.
+    has_lost_lease: bool,
     /// Only the wall clock tells for how long no process ran. A wrong reading ends with this process.
     resumed_at: Option<Now>,
     counted_until: Moment,
@@ -122,6 +124,7 @@ impl AutonomyState {
     pub(super) fn resume(&mut self, now: Now, isolation: Option<Isolation>) {
         self.served_before_restart =
             isolation.iter().flat_map(|isolation| isolation.served_unix_ms.clone()).collect();
+        self.has_lost_lease = isolation.is_some();
         self.isolation = isolation;
         self.resumed_at = Some(now);
         self.counted_until = now.steady;
@@ -170,10 +173,14 @@ impl Grantor {
             self.pools.balances.has_unlimited() || self.unlimited.autonomy.isolation.is_some();
         self.unlimited.autonomy.next_review_at =
             is_needed.then_some(now.steady + timings.heartbeat_ms);
-        if is_leased {
+        let activation_at = self.first_activation_at();
+        if is_leased && activation_at.is_none_or(|at| now.steady < at) {
+            let next_review_at = &mut self.unlimited.autonomy.next_review_at;
+            *next_review_at = activation_at.into_iter().chain(*next_review_at).min();
             self.count_isolation(now.steady);
             self.unlimited.end_isolation_if_adopted(&self.catalog);
         } else if self.pools.balances.has_unlimited() {
+            self.unlimited.autonomy.has_lost_lease |= !is_leased;
             self.continue_isolation(now.steady);
         }
         self.unlimited.autonomy.counted_until = now.steady;
@@ -238,6 +245,13 @@ impl Grantor {
             && !self.is_waiting_for_claims()
     }
 
+    /// When this node activates a backup set, unless another heartbeat is acknowledged.
+    fn first_activation_at(&self) -> Option<Moment> {
+        let unlimited = self.pools.balances.iter().filter(|(_, balance)| balance.is_unlimited());
+        let delays = unlimited.filter_map(|(pool, _)| self.catalog.local_activation_delay(pool));
+        Some(self.lease.local.confirmed_at()? + delays.map(|(_, due_ms)| due_ms).min()?)
+    }
+
     fn continue_isolation(&mut self, now: Moment) {
         let state = &mut self.unlimited.autonomy;
         if state.isolation.is_none() {
@@ -277,8 +291,7 @@ impl Grantor {
         let Some(isolation) = &mut state.isolation else { return };
         let confirmed_at = self.lease.grant_until().and(self.lease.local.confirmed_at());
         for (pool, _) in self.pools.balances.iter().filter(|(_, balance)| balance.is_unlimited()) {
-            let Some((set, delay_ms)) = self.catalog.local_activation_delay(pool) else { continue };
-            let due_ms = self.catalog.timings().grant_window_ms().saturating_add(delay_ms);
+            let Some((set, due_ms)) = self.catalog.local_activation_delay(pool) else { continue };
             if isolation.silent_ms < due_ms {
                 state.next_review_at =
                     state.next_review_at.min(Some(now + (due_ms - isolation.silent_ms)));
@@ -317,7 +330,7 @@ impl UnlimitedState {
     /// Whether no leader can help a moving call, and its renewal is overdue. A node that has just
     /// started is isolated, too, and may get the late copy of a renewal that another has answered.
     pub(crate) fn is_last_resort(&self, catalog: &CatalogCache, age_ms: u64) -> bool {
-        self.autonomy.isolation.is_some() && catalog.is_overdue(age_ms)
+        self.autonomy.has_lost_lease && catalog.is_overdue(age_ms)
     }
 
     fn end_isolation_if_adopted(&mut self, catalog: &CatalogCache) {
@@ -327,6 +340,7 @@ impl UnlimitedState {
             && catalog_version <= catalog.version()
         {
             state.isolation = None;
+            state.has_lost_lease = false;
             state.adoption = Adoption::Unreported;
         }
     }

@@ -11,7 +11,7 @@
 //! 2. After the commit, [`Allocator::resolve_requests`] checks whether the draws were enough. If
 //!    not, it sends *recalls*, which ask other nodes to return idle units to the reserve.
 //! 3. The node gets the result `Fulfilled`, `Recalling` (retry shortly), `Exhausted` (no unit is
-//!    free anywhere) or `NotServed` (it may draw from none of the pools).
+//!    free anywhere) or `NotServed` (it may draw from none of the pools, or a backup set is about to start).
 //!
 //! The allocator has no queue: a node retries as long as its checkouts wait. The state in this file
 //! only serves fairness and rate limits. The ledger checks each draw when it applies it.
@@ -166,7 +166,9 @@ impl Allocator {
             // another node.
             let uncontended =
                 self.available_reserve(ledger, node, 0, pool).saturating_sub(for_need);
-            let for_headroom = remaining_headroom.min(uncontended / live_node_count.max(1));
+            // Idle units would become a use of the backup set, which the vendor sees.
+            let spare = if ledger.unused_backup_of(pool).is_some() { 0 } else { uncontended };
+            let for_headroom = remaining_headroom.min(spare / live_node_count.max(1));
             remaining_need -= for_need;
             remaining_headroom -= for_headroom;
             // The sum fits into `Units`, because headroom comes only from what the need leaves.
@@ -306,6 +308,9 @@ impl Allocator {
             let recall = Recall { pool: *pool, units: missing_units, waited_ms: request.waited_ms };
             expects_units |= self.recall_idle_units(now, ledger, node, recall, outgoing);
         }
+        if self.awaits_backup(now.steady, ledger, node, &pools) {
+            return AllocationResult::NotServed;
+        }
         let breakdown = self.unit_breakdown(ledger, node, &pools);
         if expects_units {
             AllocationResult::Recalling(breakdown)
@@ -340,8 +345,9 @@ impl Allocator {
             breakdown.entitled = breakdown.entitled.saturating_add(totals.entitled.get());
         }
         breakdown.has_silent_holder = self.silent_nodes(ledger).any(|node| {
-            // A soft cap has already grown by the permits of an isolated node.
-            let is_replaced = |pool| ledger.policy().is_soft_cap(pool) && ledger.is_isolated(node);
+            // A soft cap has already grown by the permits of a suspected or isolated node.
+            let is_replaced =
+                |pool| ledger.policy().is_soft_cap(pool) && ledger.is_out_of_reach(node);
             node != requester
                 && pools.iter().any(|pool| ledger.has_drawn(node, *pool) && !is_replaced(*pool))
         });
@@ -351,7 +357,7 @@ impl Allocator {
     }
 
     /// The nodes with a live lease from which this leader has missed a heartbeat.
-    fn silent_nodes(&self, ledger: &Ledger) -> impl Iterator<Item = NodeId> {
+    pub(super) fn silent_nodes(&self, ledger: &Ledger) -> impl Iterator<Item = NodeId> {
         let limit_ms = ledger.wait_timings().map_or(0, |timings| 2 * timings.heartbeat_ms);
         let is_recent = move |report: &NodeReport| {
             self.last_tick.time.steady.since(report.received_at) <= limit_ms
@@ -422,6 +428,7 @@ impl Allocator {
             expects_units = true;
             let state = RecallState { sent_at: now.steady, expects_units, has_returned: false };
             self.recalls.insert((node, pool), state);
+            self.failure_signs.on_recall_sent(now.steady, node);
             // Recall enough for all other nodes together, so that one commit serves them.
             let units = self
                 .recent_requests
@@ -454,6 +461,10 @@ impl Allocator {
         pools: &[PoolId],
         returning: Option<&[(PoolId, u64)]>,
     ) {
+        match returning {
+            Some(_) => self.failure_signs.on_heard(node),
+            None => self.failure_signs.on_recall_failed(node),
+        }
         for pool in pools {
             let returned_units = returning
                 .and_then(|returning| returning.iter().find(|(id, _)| id == pool))

@@ -35,8 +35,12 @@ impl Allocator {
     /// Whether each node that runs has had the time to renew its lease.
     pub(super) fn has_listened(&self, now: Moment, replica: &Replica) -> bool {
         let Some(timings) = replica.ledger.wait_timings() else { return false };
-        self.unbroken_streak(now, &timings)
-            .is_some_and(|streak| now.since(streak.first) >= timings.listen_ms())
+        self.committing_ms(now, &timings) >= timings.listen_ms()
+    }
+
+    /// For how long this leader has committed without a long gap.
+    pub(super) fn committing_ms(&self, now: Moment, timings: &Timings) -> u64 {
+        self.unbroken_streak(now, timings).map_or(0, |streak| now.since(streak.first))
     }
 
     /// Whether to propose an empty entry, only to find out whether it commits. That is needed if a

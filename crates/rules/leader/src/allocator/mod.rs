@@ -32,6 +32,7 @@ pub mod message;
 mod opening;
 mod preallocation;
 mod recent_requests;
+mod suspicion;
 mod tenants;
 #[cfg(test)]
 mod tests;
@@ -98,6 +99,7 @@ pub struct Allocator {
     /// was committed.
     leadership_confirmed_at: Moment,
     commit_streak: Option<listening::CommitStreak>,
+    failure_signs: suspicion::FailureSigns,
     effects: VecDeque<AllocatorEffect>,
 }
 
@@ -122,6 +124,8 @@ pub struct NodeReport {
     one_way_ms: u64,
     /// The version of the ledger that the node had applied.
     applied_version: u64,
+    /// See [`Allocator::stalled_ms`].
+    stalled_ms: u64,
 }
 
 /// A heartbeat that waits for its commit. The response will list what has changed for its node
@@ -252,15 +256,19 @@ impl Allocator {
             let step = HolderStep::Report { epoch, seq, report: report.autonomy.clone() };
             commands.push(Command::Holder { node, step });
         }
+        let stalled_ms = self.stalled_ms(now.steady, &replica.ledger, heartbeat);
+        commands.extend(suspicion::commands_after(&replica.ledger, heartbeat, &report, stalled_ms));
         let node_report = NodeReport {
             epoch,
             received_at: now.steady,
             report,
             last_answered_seq,
             one_way_ms,
+            stalled_ms,
             applied_version: applied.map_or(0, |checkpoint| checkpoint.version),
         };
         self.node_reports.insert(node, node_report);
+        self.failure_signs.on_heard(node);
         if one_way_ms > lease_ms {
             // Don't commit, so that the node's lease expires. But respond: if the node receives
             // this response, its next heartbeat shows that, and is committed again.
@@ -457,6 +465,7 @@ impl Allocator {
             return;
         }
         self.next_tick_at = now.steady + TICK_INTERVAL_MS;
+        self.failure_signs.on_tick(now.steady, self.last_tick.time.steady);
         self.last_tick = LastTick { time: now, newest_token: self.last_token };
         self.prune_recalls_and_requests(now);
         // Wait for the previous tick's proposal: until it is applied, its commands are still due.
@@ -467,7 +476,7 @@ impl Allocator {
             self.pending_proposals.remove(&token);
             self.tick_proposal = None;
         }
-        let mut commands = Vec::new();
+        let mut commands = self.suspect_silent_nodes(now.steady, replica);
         if self.has_listened(now.steady, replica) {
             commands.extend(freeze_expired_leases(now, replica));
         }

@@ -174,6 +174,35 @@ fn a_lease_ends_t_plus_drift_after_its_newest_heartbeat_was_applied() {
 }
 
 #[test]
+fn a_node_is_suspected_while_its_heartbeats_show_a_replica_that_stands_still() {
+    let mut fixture = AllocatorFixture::new(10);
+    let stuck = fixture.replica.ledger.checkpoint();
+    let mut suspicions = Vec::new();
+    for seq in 1..=5 {
+        let applied = if seq < 5 { stuck } else { fixture.replica.ledger.checkpoint() };
+        fixture.heartbeat_with_checkpoint(
+            1,
+            (seq, seq - 1),
+            Some(applied),
+            GrantorReport::default(),
+        );
+        fixture.commit_all_for(1_000);
+        suspicions.push(fixture.replica.ledger.is_out_of_reach(NodeId(1)));
+    }
+    assert_eq!(suspicions, [false, false, true, true, false]);
+}
+
+#[test]
+fn an_unused_backup_set_gives_no_headroom() {
+    let spare = backup_for("east", production_set("spare", &[("cpa", 30)]));
+    let mut fixture = AllocatorFixture::with_sets(vec![spare]);
+    fixture.commit_all_for(2_200);
+    fixture.operate(1, 1, 1, 5);
+    fixture.commit_all();
+    assert_eq!(fixture.replica.ledger.all_pool_totals()[&FIRST_POOL].live.get(), 1);
+}
+
+#[test]
 fn each_heartbeat_postpones_the_end_of_a_lease() {
     let mut fixture = AllocatorFixture::new(10);
     fixture.committed_heartbeat(1, 1, 0);
@@ -428,12 +457,16 @@ fn a_new_leader_reports_the_time_and_reports_it_again_before_events() {
     let mut fixture = AllocatorFixture::new(10);
     fixture.advance(TICK_INTERVAL_MS);
     let first = fixture.now.wall_ms;
-    fixture.commit_all_for(4_900);
+    fixture.commit_all_for(1_800);
     assert_eq!(fixture.reported_times, [first], "nothing happened since");
-    fixture.commit_all_for(6_000);
-    assert_eq!(fixture.reported_times.len(), 4, "two trial commits, and the end of all leases");
+    fixture.commit_all_for(9_100);
+    assert_eq!(
+        fixture.reported_times.len(),
+        5,
+        "the suspicions, two trial commits, and the end of all leases"
+    );
     let ended = fixture.replica.ledger.events().last().unwrap();
-    assert_eq!(ended.wall_ms, fixture.reported_times[3]);
+    assert_eq!(ended.wall_ms, fixture.reported_times[4]);
 }
 
 #[test]
@@ -681,6 +714,8 @@ fn preallocation_leaves_a_returned_unit_to_the_node_that_waits_for_it() {
     let mut set = with_home("east", production_set("all", &[("cpa", 1)]));
     set.autonomy_s = Some(60);
     let mut fixture = AllocatorFixture::with_sets(vec![set]);
+    // At this level, nodes that report only once are not suspected.
+    set_level(&mut fixture.replica.ledger, FLOOR_LEVEL);
     let allocation = draw_allocation(&mut fixture.replica.ledger, 1, FIRST_POOL, 1);
     (1..=3).for_each(|node| fixture.report_free_units(node, 0));
     fixture.commit_all_for(1_700);

@@ -53,6 +53,7 @@ impl LeaseRecord {
             seq: 0,
             live: true,
             is_isolated: false,
+            is_suspected: false,
             partial_freeze_version: 0,
             operation: 0,
             operation_outcomes: Vec::new(),
@@ -159,13 +160,13 @@ impl Ledger {
         if elapsed_ms > 0 {
             self.expire_reports();
         }
-        let count_isolated =
-            |ledger: &Self| ledger.leases().filter(|(_, lease)| lease.is_isolated).count();
-        let isolated_before = count_isolated(self);
+        let is_any_back = heartbeats.iter().any(|heartbeat| {
+            self.is_out_of_reach(heartbeat.node)
+                && self.lease(heartbeat.node).is_some_and(|lease| lease.epoch == heartbeat.epoch)
+        });
         let renewed = heartbeats.iter().map(|heartbeat| self.renew_lease(*heartbeat)).collect();
-        // `Ledger::update_derived_state` does not update the sites after heartbeats. That is
-        // necessary only when an isolated node is back.
-        if isolated_before > 0 && count_isolated(self) < isolated_before {
+        // `Ledger::update_derived_state` does not update the sites after each batch of heartbeats.
+        if is_any_back {
             self.update_sites();
         }
         CommandOutcome::LeasesRenewed(renewed)
@@ -219,6 +220,7 @@ impl Ledger {
             }
         }
         lease.seq = lease.seq.max(heartbeat.seq);
+        lease.is_suspected = false;
         let was_isolated = std::mem::take(&mut lease.is_isolated);
         if let Some(competitor) = &mut lease.competing_process
             && !competitor.is_reported
@@ -253,6 +255,7 @@ impl Ledger {
         if lease.seq != seq {
             return Err(CommandRefusal::Renewed { seq });
         }
+        self.record_failure(node);
         if self.try_isolate(node, epoch, silent_ms) {
             return Ok(());
         }
@@ -271,7 +274,7 @@ impl Ledger {
     ) -> Result<(), CommandRefusal> {
         self.announce_stop(node, epoch)?;
         self.return_idle_units(LeaseHolder { node, epoch }, used);
-        let units = self.end_lease(node, FrozenLease::Ended);
+        let units = self.freeze_allocations(node, FrozenLease::Ended);
         self.record_event(EventKind::LeaseClosed { node, epoch, units });
         Ok(())
     }
@@ -321,8 +324,14 @@ impl Ledger {
         Ok(())
     }
 
-    /// Ends the node's lease, if it is live, and freezes its allocations. Returns the units frozen.
+    /// Ends a lease without a planned stop. Returns the units frozen.
     pub(crate) fn end_lease(&mut self, node: NodeId, lease_state: FrozenLease) -> u64 {
+        self.record_failure(node);
+        self.freeze_allocations(node, lease_state)
+    }
+
+    /// Ends the node's lease, if it is live, and freezes its allocations. Returns the units frozen.
+    fn freeze_allocations(&mut self, node: NodeId, lease_state: FrozenLease) -> u64 {
         let Some(lease) = self.nodes.get_mut(&node).and_then(|member| member.lease.as_mut()) else {
             return 0;
         };
@@ -331,6 +340,7 @@ impl Ledger {
         }
         lease.live = false;
         lease.is_isolated = false;
+        lease.is_suspected = false;
         lease.operation_outcomes.clear();
         let licenses = self.live_allocations_of(node).filter(|held| held.license_units() > 0);
         let longest_autonomy_ms = licenses.map(|held| held.autonomy_ms).max().unwrap_or(0);

@@ -8,5 +8,6 @@ pub(super) mod lease;
 pub(super) mod members;
 pub(super) mod receipt_keys;
 pub(super) mod recovery;
+pub(super) mod suspicion;
 pub(super) mod timings_change;
 pub(super) mod unlimited;

@@ -183,6 +183,7 @@ impl Ledger {
         Self {
             bootstrap_config: self.bootstrap_config.clone(),
             receipt_keys: self.receipt_keys.clone(),
+            two_sites: self.two_sites.clone(),
             entitlement: self.entitlement.clone(),
             sites: self.sites.clone(),
             sets: self.sets.clone(),

@@ -252,6 +252,7 @@ pub enum EventKind {
     WorkUnbilled {
         work: CounterValues,
     },
+    TwoSitesDecided(crate::TwoSites),
 }
 
 /// The group that an event belongs to. A full log evicts events by group.
@@ -297,6 +298,7 @@ impl EventKind {
             | Self::SiteResumed { .. }
             | Self::DrainsSuspended { .. }
             | Self::SetPlaced { .. }
+            | Self::TwoSitesDecided(_)
             | Self::BackupStateChanged { .. }
             | Self::StillOverridden { .. }
             | Self::UsageFull
@@ -347,6 +349,7 @@ impl EventKind {
             | Self::SiteDrained { .. }
             | Self::SiteResumed { .. }
             | Self::SetPlaced { .. }
+            | Self::TwoSitesDecided(_)
             | Self::Recovered { .. }
             | Self::Reopened
             | Self::OutagesAcknowledged { .. }

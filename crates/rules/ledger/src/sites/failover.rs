@@ -14,26 +14,25 @@
 //! ```
 //!
 //! The ledger decides this itself, in the command that changes the facts, so no late proposal can
-//! activate a set for an outage that is over. An outage activates a set only after a delay, and an
-//! operator's order does so at once. After an operator has *stood a set down*, the outages in
+//! activate a set for an outage that is over. An outage activates a set at once, unless its placement
+//! has a delay. After an operator has *stood a set down*, the outages in
 //! progress at that time don't activate it again.
 //!
 //! # Example
 //!
-//! Set `spare` covers site east, with an activation delay of 5 s. A site has recovered once it has
-//! been healthy for the TTL of a checkout, here 30 s.
+//! Set `spare` covers site east. A site has recovered once it has been
+//! healthy for the TTL of a checkout, here 30 s.
 //!
 //! | ledger's clock | event | `spare` |
 //! |---|---|---|
-//! | 0 s | the last lease in east ends: an outage begins | standby |
-//! | 5 s | the delay is over: the outage becomes a cause | active |
+//! | 5 s | a node in east is suspected: its outage becomes a cause | active |
 //! | 6 s | nodes in west draw 40 units of `spare` | active |
 //! | 60 s | east is healthy again | active |
 //! | 90 s | the outage ends, and east has its own units back | draining: no new draws |
 //! | 200 s | the last of the 40 units is back in the reserve | standby |
 //!
-//! This is recorded as one *episode* of 195 s, with a peak of 40 units. Had east been healthy again
-//! at 3 s, `spare` would have stayed on standby.
+//! This is recorded as one *episode* of 195 s, with a peak of 40 units. Had no call used a unit,
+//! the episode would have left no record.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -45,7 +44,9 @@ use crate::command::{Command, CommandRefusal};
 use crate::event::{EventKind, OperatorOverride};
 use crate::id::{FeatureId, NodeId, PoolId, SetName, SiteName};
 use crate::units::Units;
-use crate::{FailoverMode, Ledger, Placement, SetRecord, SetState, SetTable, is_default};
+use crate::{
+    FailoverMode, Ledger, Placement, SUSPICION_LEVEL, SetRecord, SetState, SetTable, is_default,
+};
 
 /// How often heartbeats check whether activations may end, on the ledger's clock.
 const END_CHECK_INTERVAL_MS: u64 = 1_000;
@@ -117,6 +118,9 @@ pub struct ActivationEpisode {
     /// When a node last reported an activation of its own.
     #[serde(default, skip_serializing_if = "is_default")]
     pub adopted_ms: Option<u64>,
+    /// The set has started by itself, and no call has used it. Such an episode does not count.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_unused: bool,
 }
 
 impl Ledger {
@@ -128,15 +132,19 @@ impl Ledger {
 
     /// Ended episodes, the newest last, and then those in progress.
     pub fn episodes(&self) -> impl Iterator<Item = &ActivationEpisode> {
-        let ongoing = self.backups.sets.values().filter_map(|backup| backup.episode.as_ref());
-        self.backups.ended_episodes.iter().chain(ongoing)
+        self.backups.ended_episodes.iter().chain(self.ongoing_episodes())
+    }
+
+    fn ongoing_episodes(&self) -> impl Iterator<Item = &ActivationEpisode> {
+        let episodes = self.backups.sets.values().filter_map(|backup| backup.episode.as_ref());
+        episodes.filter(|episode| !episode.is_unused)
     }
 
     /// How often each backup set was activated, including episodes in progress.
     pub(crate) fn activation_counts(&self) -> BTreeMap<&SetName, ActivationCounts> {
         let ended = self.backups.counts.iter().map(|(set, count)| (set, *count));
         let mut counts: BTreeMap<&SetName, ActivationCounts> = ended.collect();
-        for episode in self.backups.sets.values().filter_map(|backup| backup.episode.as_ref()) {
+        for episode in self.ongoing_episodes() {
             counts.entry(&episode.set).or_default().add(episode, self.clock_ms);
         }
         counts
@@ -146,7 +154,8 @@ impl Ledger {
     #[must_use]
     pub fn activation_delay_ms(&self, set: &SetName) -> u64 {
         let custom_ms = self.placement(set).and_then(|(_, placement)| placement.activate_after_ms);
-        let default_ms = self.timings().map(|timings| timings.activation_delay_ms());
+        let timings = self.timings().filter(|_| self.level < SUSPICION_LEVEL);
+        let default_ms = timings.map(|timings| timings.activation_delay_ms());
         custom_ms.or(default_ms).unwrap_or(0)
     }
 
@@ -213,6 +222,10 @@ impl Ledger {
             let before_ms = self.clock_ms.saturating_sub(*elapsed_ms);
             let is_new_interval =
                 before_ms / END_CHECK_INTERVAL_MS != self.clock_ms / END_CHECK_INTERVAL_MS;
+            if is_new_interval && self.level >= SUSPICION_LEVEL {
+                // Calls may have taken the last frozen units of a failed node along.
+                self.update_sites();
+            }
             self.update_backups(is_new_interval);
         }
     }
@@ -374,9 +387,9 @@ impl Ledger {
     fn transition_backup(&mut self, name: &SetName, state: SetState, backup: &mut BackupSetState) {
         let clock_ms = self.clock_ms;
         if state == SetState::Standby {
-            if let Some(mut episode) = backup.episode.take() {
+            let episode = backup.episode.take().inspect(|_| self.forget_isolated_peaks(name));
+            if let Some(mut episode) = episode.filter(|episode| !episode.is_unused) {
                 episode.ended_ms = Some(clock_ms);
-                self.forget_isolated_peaks(name);
                 // Bound the counts by dropping those of sets that no longer exist.
                 if self.backups.counts.len() >= SETS_MAX {
                     let sets = &self.sets;
@@ -398,6 +411,7 @@ impl Ledger {
                 peak: BTreeMap::new(),
                 uncounted_ms: 0,
                 adopted_ms: None,
+                is_unused: self.level >= SUSPICION_LEVEL,
             });
         }
         if self.sets.set_state(name, state) {
@@ -446,6 +460,7 @@ impl Ledger {
         backup.operator_override = Some(operator_override);
         let may_end = true;
         self.update_backup(set, Some(ActivationCause::Operator { until_ms }), may_end);
+        self.count_activation(set);
         // Only an episode that this order begins can be a drill.
         if was_standby
             && is_drill

@@ -1,8 +1,10 @@
 //! The ledger's records of sites (data centers) and license sets: which sites may use which set,
 //! which sites are down, and which backup sets are active for them.
 
+mod activation_use;
 mod burst;
 pub(super) mod failover;
+pub(super) mod layout;
 pub(super) mod overrides;
 pub(super) mod placement;
 pub(super) mod resident;

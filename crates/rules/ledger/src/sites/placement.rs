@@ -326,7 +326,8 @@ impl Ledger {
     pub fn sets_with_implied_autonomy(&self) -> impl Iterator<Item = &SetName> {
         let is_implied = |set: &&LicenseSet| {
             let Some((_, placement)) = self.placement(&set.name) else { return false };
-            let is_unasked = placement.autonomy_ms_or(set.autonomy_s).is_none();
+            let is_unasked = placement.autonomy_ms_or(set.autonomy_s).is_none()
+                && self.production_site().is_none();
             (placement.is_autonomy_implied || is_unasked)
                 && self.sets.get(&set.name).is_some_and(|record| record.autonomy_ms > 0)
         };
@@ -381,7 +382,7 @@ impl Ledger {
         }
 
         placement
-            .validate(&license_set, self)
+            .validate(&self.with_derived_home(&license_set, placement), self)
             .map_err(|flaw| CommandRefusal::InvalidPlacement { set: set.clone(), flaw })?;
         if *placement == Placement::default() {
             self.placements.remove(set);

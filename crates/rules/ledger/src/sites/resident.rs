@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::cloud::ContactCount;
 use crate::id::{Epoch, NodeId, PoolId, SetName};
-use crate::{ActivationCause, Ledger, Level, SetRecord};
+use crate::time::Timings;
+use crate::{ActivationCause, Ledger, Level, SUSPICION_LEVEL, SetRecord};
 
 /// From this format level on, an episode also waits for a node that has returned the set's units.
 const AWAITED_ACTIVATORS_LEVEL: Level = Level(5);
@@ -48,19 +49,37 @@ pub struct EpisodeAge {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnlimitedSet {
     pub starts: Date,
-    /// `None`: this is a production set, or only operators activate it.
+    /// The delay after the lease's end. `None`: this is a production set, or only operators activate it.
     pub activate_after_ms: Option<u64>,
+    /// A node activates the set as soon as the leader's response is overdue.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub starts_early: bool,
+}
+
+impl UnlimitedSet {
+    /// How long after its last acknowledged heartbeat a node activates the set, if it does.
+    #[must_use]
+    pub fn activation_silence_ms(&self, timings: &Timings) -> Option<u64> {
+        let after_lease_ms = timings.grant_window_ms().saturating_add(self.activate_after_ms?);
+        let overdue_ms = timings.response_overdue_ms().max(timings.suspicion_ms());
+        Some(if self.starts_early { overdue_ms.min(after_lease_ms) } else { after_lease_ms })
+    }
 }
 
 impl Ledger {
-    pub(crate) fn unlimited_sets(&self) -> BTreeMap<SetName, UnlimitedSet> {
+    #[must_use]
+    pub fn unlimited_sets(&self) -> BTreeMap<SetName, UnlimitedSet> {
         let sets = self.entitlement.iter().flat_map(|installed| &installed.entitlement.sets);
         sets.filter(|set| self.sets.get(&set.name).is_some_and(SetRecord::is_unlimited))
             .map(|set| {
                 let is_automatic = set.kind == SetKind::Backup
                     && !self.is_manual(&set.name, |placement| placement.activation);
                 let activate_after_ms = is_automatic.then(|| self.activation_delay_ms(&set.name));
-                (set.name.clone(), UnlimitedSet { starts: set.starts, activate_after_ms })
+                let starts_early = activate_after_ms == Some(0) && self.level >= SUSPICION_LEVEL;
+                (
+                    set.name.clone(),
+                    UnlimitedSet { starts: set.starts, activate_after_ms, starts_early },
+                )
             })
             .collect()
     }
@@ -128,6 +147,7 @@ impl Ledger {
         if let Some(episode) = self.episode_mut(set) {
             episode.adopted_ms = Some(clock_ms);
             episode.is_drill = false;
+            episode.is_unused &= activation.peaks.is_empty();
             let before = activation.continues.filter(|age| age.number == episode.number);
             let active_ms =
                 activation.active_ms.saturating_add(before.map_or(0, |age| age.active_ms));

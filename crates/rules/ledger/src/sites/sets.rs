@@ -25,7 +25,7 @@ use crate::id::{NodeId, PoolId, SetName, SiteName};
 use crate::replay::OldRule;
 use crate::shortfall::shortfalls;
 use crate::{
-    AwayPolicy, Ledger, Placement, PoolSpec, SiteHealthRecord, TERMS_LEVEL, UNLIMITED_AUTONOMY_MS,
+    AwayPolicy, Ledger, PoolSpec, SiteHealthRecord, TERMS_LEVEL, UNLIMITED_AUTONOMY_MS,
     UnlimitedSet,
 };
 
@@ -363,9 +363,11 @@ impl Ledger {
     /// Makes the record of a set from its entitlement, and applies the operators' settings for it
     /// (its placement).
     pub(crate) fn rebuild_set_record(&mut self, set: &LicenseSet) {
+        let placement =
+            self.placement(&set.name).map(|(_, placement)| placement.clone()).unwrap_or_default();
+        let set = &self.with_derived_home(set, &placement);
         let mut record = SetRecord::new(set, self.today, self.sets.get(&set.name));
-        let placement = self.placements.get(&set.name).map(|(_, placement)| placement);
-        record.apply_placement(placement.unwrap_or(&Placement::default()), set, self);
+        record.apply_placement(&placement, set, self);
         if self.burst_limit(set) == Some(0) {
             record.state = SetState::Standby;
         }

@@ -6,7 +6,7 @@
 //! timer, and the leader does not have to decide that a site is down.
 //!
 //! ```text
-//!         its last lease ends, or it is drained        it grants again
+//!         a node fails, or the site is drained         it grants again
 //! steady ──────────────────────────────────────▶ down ────────────────▶ healthy ── TTL ──▶ steady
 //!                                                 ▲                       │
 //!                                                 └─── the same outage ───┘
@@ -21,12 +21,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::CommandRefusal;
 use crate::event::{EventKind, OperatorOverride};
-use crate::id::{AllocationId, PoolId, SetName, SiteName};
+use crate::id::{AllocationId, NodeId, PoolId, SetName, SiteName};
 use crate::record::level::is_default;
 use crate::replay::OldRule;
-use crate::{LeaseRecord, Ledger};
+use crate::{LeaseRecord, Ledger, NodeRecord, SUSPICION_LEVEL};
 
-/// Sites that have a member and were up at least once.
+/// Sites that have a member other than a witness, and were up at least once.
 pub(crate) type Sites = BTreeMap<SiteName, SiteHealthRecord>;
 
 /// The state of one site. Times are on the ledger's clock: [`Ledger::clock_ms`].
@@ -173,7 +173,10 @@ impl Ledger {
     /// allocations.
     pub(crate) fn update_sites(&mut self) {
         let mut live_by_site: BTreeMap<SiteName, bool> = BTreeMap::new();
-        for node in self.nodes.values().filter(|node| !node.removed) {
+        // A site with only a witness grants nothing, so its failure is no outage.
+        for (_, node) in
+            self.nodes.iter().filter(|(id, node)| !node.removed && !self.is_witness(**id))
+        {
             let is_live = node.lease.as_ref().is_some_and(LeaseRecord::is_live_and_connected);
             match live_by_site.get_mut(&node.site) {
                 Some(has_live_node) => *has_live_node |= is_live,
@@ -239,7 +242,7 @@ impl Ledger {
 
     /// Sites with a node that *withholds* units, so that other nodes can't have them:
     ///
-    /// * The node is isolated.
+    /// * The node is suspected or isolated, or its units are frozen after a failure.
     /// * Its lease has ended (it was fenced, removed or replaced), but it may still grant a set that has a home.
     /// * It keeps unlimited units through a restart.
     fn withholding_sites(&self) -> BTreeSet<SiteName> {
@@ -248,13 +251,19 @@ impl Ledger {
             .maybe_live()
             .filter(|allocation| self.home_of(allocation.pool).is_some())
             .map(|allocation| allocation.node);
-        let isolated = self.leases().filter(|(_, lease)| lease.is_isolated).map(|(node, _)| node);
-        let nodes = maybe_live.chain(isolated);
+        let out_of_reach = self.nodes.keys().copied().filter(|node| self.is_out_of_reach(*node));
+        let nodes = maybe_live.chain(out_of_reach).chain(self.nodes_frozen_by_failure());
         nodes
+            .filter(|node| !self.is_witness(*node))
             .filter_map(|node| self.site_of(node))
             .chain(self.restarting_sites())
             .cloned()
             .collect()
+    }
+
+    /// Below [`SUSPICION_LEVEL`], a member of the last release may be applying this ledger, and knows no witness.
+    fn is_witness(&self, node: NodeId) -> bool {
+        self.level >= SUSPICION_LEVEL && self.node(node).is_some_and(NodeRecord::is_witness)
     }
 
     /// Suspends all drains while every site without a drain is down, because some site has to grant

@@ -255,14 +255,16 @@ impl Ledger {
         Ok(())
     }
 
-    fn set_policy(&mut self, after: u64, policy: &Policy) -> Result<(), TenantRefusal> {
+    pub(crate) fn set_policy(&mut self, after: u64, policy: &Policy) -> Result<(), TenantRefusal> {
         let revision = self.policy().revision();
         if after != revision {
             return Err(TenantRefusal::PolicyChanged { revision });
         }
         policy.validate().map_err(|error| TenantRefusal::InvalidPolicy(Box::new(error)))?;
         let replaced = Arc::clone(self.policy());
-        self.tenants.activate(policy.clone(), self.today)?;
+        let mut stored = policy.clone();
+        self.soften_caps(&mut stored);
+        self.tenants.activate(stored, self.today)?;
         if !self.replays(OldRule::NoPolicyRevisions) {
             self.tenants.archive(replaced);
         }

@@ -27,7 +27,7 @@ impl Ledger {
         self.unallocated_permits(pool).saturating_add(self.permits_under_backup(pool).to_signed())
     }
 
-    /// The permits by which a cap has grown, because they are locked at a failed site whose backup
+    /// The permits by which a cap has grown, because they are locked at a failed or suspected node whose backup
     /// set is active. Without them, the tenant could not use that set. A soft cap grows by all locked permits.
     #[must_use]
     pub fn permits_under_backup(&self, pool: PoolId) -> Units {
@@ -37,8 +37,9 @@ impl Ledger {
                 sets.any(|set| set.state == SetState::Active && set.is_backup_for(site))
             })
         };
-        let is_locked =
-            |held: &Allocation| held.state != AllocationState::Live || self.is_isolated(held.node);
+        let is_locked = |held: &Allocation| {
+            held.state != AllocationState::Live || self.is_out_of_reach(held.node)
+        };
         self.allocations
             .permits_of(pool)
             .filter(|(_, held)| {

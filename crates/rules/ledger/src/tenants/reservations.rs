@@ -158,7 +158,7 @@ impl Ledger {
     fn plan_parts(&self) -> Vec<(PoolId, ReservedPart)> {
         let mut unmet_by_feature: BTreeMap<&FeatureId, Vec<UnmetReservation<'_>>> = BTreeMap::new();
         for (&tenant, declared) in self.policy().tenants() {
-            let site = declared.rules.reserve_site.as_ref();
+            let site = declared.rules.reserve_site.as_ref().or(self.production_site());
             for (feature, units) in &declared.rules.reserve {
                 let unmet = UnmetReservation { tenant, site, units: units.get() };
                 unmet_by_feature.entry(feature).or_default().push(unmet);

@@ -36,6 +36,13 @@ fn two_sites() -> Ledger {
     ledger
 }
 
+/// At this level, a backup set starts after a delay, and each activation counts.
+fn two_sites_at_level_5() -> Ledger {
+    let mut ledger = two_sites();
+    set_level(&mut ledger, crate::Level(5));
+    ledger
+}
+
 /// Nodes 1 to `last` open their leases.
 fn open_all_leases(ledger: &mut Ledger, last: u64) {
     for node in 1..=last {
@@ -104,7 +111,7 @@ fn a_flapping_site_has_one_outage_until_it_has_been_healthy_for_a_checkout_lifet
 
 #[test]
 fn a_backup_set_is_active_during_a_long_outage_and_then_returns_to_standby() {
-    let mut ledger = two_sites();
+    let mut ledger = two_sites_at_level_5();
     freeze(&mut ledger, 1);
     advance_clock(&mut ledger, activation_delay_ms() - 1);
     assert_eq!(backup_set_state(&ledger), SetState::Standby, "node 1 may only be restarting");
@@ -131,7 +138,7 @@ fn a_backup_set_is_active_during_a_long_outage_and_then_returns_to_standby() {
 
 #[test]
 fn quick_restarts_of_a_sites_only_node_activate_no_backup_set() {
-    let mut ledger = two_sites();
+    let mut ledger = two_sites_at_level_5();
     for process in 2..5 {
         freeze(&mut ledger, 1);
         advance_clock(&mut ledger, 200);
@@ -147,7 +154,7 @@ fn quick_restarts_of_a_sites_only_node_activate_no_backup_set() {
 
 #[test]
 fn a_site_that_keeps_failing_activates_its_backup_set() {
-    let mut ledger = two_sites();
+    let mut ledger = two_sites_at_level_5();
     freeze(&mut ledger, 1);
     advance_clock(&mut ledger, activation_delay_ms() - 1_000);
     open_next_lease(&mut ledger, 1, 2);

@@ -27,6 +27,8 @@ mod recovery;
 mod refusals;
 mod revocations;
 mod sign_ins;
+mod suspicion;
 mod tenant_usage;
 mod tenants;
 mod terms;
+mod two_sites;

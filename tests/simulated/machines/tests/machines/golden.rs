@@ -39,7 +39,7 @@ use leasehold_ledger::usage::{
 use leasehold_ledger::{
     AutonomyReport, AwayPolicy, Catalog, EpisodeAge, FailoverMode, HolderStep, HomeSetting, Ledger,
     Level, LocalActivation, NodeView, Placement, RecoveryEdit, RecoveryMode, ServiceOutage,
-    SupportedLevels, TenantCommand, UNLIMITED_AUTONOMY_MS,
+    SupportedLevels, TenantCommand, TwoSites, UNLIMITED_AUTONOMY_MS,
 };
 use leasehold_types::client_certificate::CertificateId;
 use leasehold_types::entitlement::{
@@ -430,7 +430,7 @@ fn history_of_level_5() -> Vec<Command> {
     commands
 }
 
-/// A policy confines a client to its tenants, and a silent member holds back the pruning of reports.
+/// A policy confines a client to its tenants, a silent member is suspected, and two sites fail over.
 fn history_of_level_6() -> Vec<Command> {
     let mut commands = history_of_level_5();
     for node in [1, 2, 3].map(NodeId) {
@@ -447,9 +447,14 @@ fn history_of_level_6() -> Vec<Command> {
         open(NodeId(2), 8, 0, None),
     ]);
     let epoch = replay(&commands).view(NodeId(2)).newest_epoch;
+    let [production, standby] = ["east", "west"].map(|site| site.parse().unwrap());
     commands.extend([
+        Command::Suspect { node: NodeId(2), epoch, seq: 0 },
+        Command::CountActivation { set: "spare".parse().unwrap() },
         Command::Freeze { node: NodeId(2), epoch, seq: 0, silent_ms: u64::MAX },
         Command::Heartbeat { heartbeats: vec![], wall_ms: 1_795_608_000_000, elapsed_ms: 1_000 },
+        by_operator(Command::SetTwoSites(TwoSites::Declined)),
+        by_operator(Command::SetTwoSites(TwoSites::FailOver { production, standby })),
     ]);
     commands
 }

@@ -238,8 +238,7 @@ impl SimWorld {
             return None;
         }
         let timings = self.plan.timings;
-        let since =
-            self.plan.heal_at + self.at_most(timings.lease_ms + timings.activation_delay_ms());
+        let since = self.plan.heal_at + self.at_most(timings.lease_ms);
         // Each node has a part of the units, and a checkout must fit into one part.
         let nodes = self.machines.iter().filter(|other| other.site == host.site).count() as u64;
         let is_enough = matches!(self.asked_for(call), [line]

@@ -4,14 +4,17 @@
 use leasehold_client::state_machine::NodeIndex;
 
 use super::LOADS;
+use super::layout::SiteLayout;
 use super::world::UNITS;
 use crate::event_counts::EventCounts;
 use crate::runner::SeedsSummary;
 use crate::testbed::NODES;
 
-/// This many consecutive seeds have each fault with and without a cap.
-pub const CASES: u64 = 2 * ServiceFault::ALL.len() as u64;
+/// This many consecutive seeds have each layout and fault, with and without a cap.
+pub const CASES: u64 = 2 * (ServiceFault::WITHOUT_BACKUP.len() + COVERED_CASES) as u64;
+const COVERED_CASES: usize = SiteLayout::WITH_BACKUP.len() * ServiceFault::SINGLE.len();
 
+const RECALL_TIMEOUT_MS: u64 = 1_000;
 /// A node of a rolling restart is down for half of this time.
 const RESTART_INTERVAL_MS: u64 = 6_000;
 /// Longer than a lease, and shorter than any running call's license lasts.
@@ -39,10 +42,17 @@ enum ServiceFault {
     Partition,
     /// Two nodes are dead until all licenses have expired.
     LongOutage,
+    /// A node's process dies, and starts again after half of [`RESTART_INTERVAL_MS`].
+    Crash,
+    /// A node is cut off from the others, but not from engines.
+    Isolation,
+    SiteKill,
+    SitePowerOff,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ServiceCase {
+    pub(super) layout: SiteLayout,
     fault: ServiceFault,
     pub(super) is_capped: bool,
     victim: NodeIndex,
@@ -83,18 +93,51 @@ pub fn missed_goals(summary: &SeedsSummary) -> Vec<String> {
 }
 
 impl ServiceFault {
-    const ALL: [Self; 5] =
+    const WITHOUT_BACKUP: [Self; 5] =
         [Self::RollingRestart, Self::Kill, Self::PowerOff, Self::Partition, Self::LongOutage];
+    const SINGLE: [Self; 6] = [
+        Self::Kill,
+        Self::PowerOff,
+        Self::Crash,
+        Self::Isolation,
+        Self::SiteKill,
+        Self::SitePowerOff,
+    ];
 }
 
 impl ServiceCase {
     pub(super) fn of_seed(seed: u64) -> Self {
-        let number = usize::try_from(seed).unwrap_or(0);
-        Self {
-            fault: ServiceFault::ALL[number % ServiceFault::ALL.len()],
-            is_capped: seed % CASES >= CASES / 2,
-            victim: number % NODES,
-        }
+        let [round, number] =
+            [seed / CASES, seed % CASES].map(|it| usize::try_from(it).unwrap_or(0));
+        let faults = ServiceFault::WITHOUT_BACKUP;
+        let (layout, fault, is_capped) = match number.checked_sub(2 * faults.len()) {
+            None => {
+                (SiteLayout::WithoutBackup, faults[number % faults.len()], number >= faults.len())
+            }
+            Some(number) => {
+                let (layouts, faults) = (SiteLayout::WITH_BACKUP, ServiceFault::SINGLE);
+                let layout = layouts[number % COVERED_CASES / faults.len()];
+                (layout, faults[number % faults.len()], number >= COVERED_CASES)
+            }
+        };
+        Self { layout, fault, is_capped, victim: (round + number) % layout.sites().len() }
+    }
+
+    /// A machine that is on refuses the connection at once.
+    pub(super) fn failed_recall_ms(self) -> u64 {
+        let is_refused =
+            matches!(self.fault, ServiceFault::Kill | ServiceFault::Crash | ServiceFault::SiteKill);
+        if is_refused || self.layout == SiteLayout::WithoutBackup { 0 } else { RECALL_TIMEOUT_MS }
+    }
+
+    /// The loss of the only site is no single fault, so there it is that of one node.
+    fn site_steps(self, step: FaultStep) -> Vec<(u64, NodeIndex, FaultStep)> {
+        let sites = self.layout.sites();
+        let is_lost = |node: &NodeIndex| match self.layout {
+            SiteLayout::OneSite => *node == self.victim,
+            _ => sites[*node] == sites[self.victim],
+        };
+        (0..sites.len()).filter(is_lost).map(|node| (0, node, step)).collect()
     }
 
     /// What happens to which node, and how long after the start of the fault.
@@ -109,6 +152,15 @@ impl ServiceCase {
                 })
                 .collect(),
             ServiceFault::Kill => vec![(0, self.victim, Kill)],
+            ServiceFault::Crash => {
+                vec![(0, self.victim, Kill), (RESTART_INTERVAL_MS / 2, self.victim, Start)]
+            }
+            ServiceFault::Isolation => vec![
+                (0, self.victim, SetIsolated(true)),
+                (PARTITION_MS, self.victim, SetIsolated(false)),
+            ],
+            ServiceFault::SiteKill => self.site_steps(Kill),
+            ServiceFault::SitePowerOff => self.site_steps(PowerOff),
             ServiceFault::PowerOff => vec![(0, self.victim, PowerOff)],
             ServiceFault::Partition => nodes
                 .flat_map(|node| {
@@ -125,7 +177,12 @@ impl ServiceCase {
     pub(super) fn normal_after_ms(self) -> u64 {
         match self.fault {
             ServiceFault::RollingRestart => NODES as u64 * RESTART_INTERVAL_MS,
-            ServiceFault::Kill | ServiceFault::PowerOff => FROZEN_MS,
+            ServiceFault::Kill
+            | ServiceFault::PowerOff
+            | ServiceFault::Crash
+            | ServiceFault::Isolation
+            | ServiceFault::SiteKill
+            | ServiceFault::SitePowerOff => FROZEN_MS,
             ServiceFault::Partition => PARTITION_MS + RECOVERY_MS,
             ServiceFault::LongOutage => OUTAGE_MS + RECOVERY_MS,
         }
@@ -164,7 +221,11 @@ impl ServiceCase {
             let denied = record.denied_ms.len() as u64;
             let callers = self.callers(record);
             if denied > callers * max_per_mille / 1_000 + tolerance {
-                return Err(format!("too many denials in {name}: {denied} of {callers}"));
+                return Err(format!(
+                    "too many denials in {name}: {denied} of {callers}, at {:?} ms after the fault of node {}",
+                    &record.denied_ms[..record.denied_ms.len().min(5)],
+                    self.victim
+                ));
             }
         }
         Ok(())
@@ -174,7 +235,17 @@ impl ServiceCase {
     fn max_denied_per_mille(self) -> [u64; 3] {
         match self.fault {
             ServiceFault::RollingRestart => [0, 0, 10],
-            ServiceFault::Kill | ServiceFault::PowerOff => [0, 150, 200],
+            ServiceFault::Kill | ServiceFault::PowerOff
+                if self.layout == SiteLayout::WithoutBackup =>
+            {
+                [0, 150, 200]
+            }
+            ServiceFault::Kill
+            | ServiceFault::PowerOff
+            | ServiceFault::Crash
+            | ServiceFault::Isolation
+            | ServiceFault::SiteKill
+            | ServiceFault::SitePowerOff => [0; 3],
             // Without a quorum, safety forbids grants.
             ServiceFault::Partition | ServiceFault::LongOutage => [1_000; 3],
         }
@@ -188,6 +259,6 @@ impl ServiceCase {
 
     fn name(self, lines: u64) -> String {
         let cap = if self.is_capped { " under a cap" } else { "" };
-        format!("{:?}{cap}, {lines} lines", self.fault)
+        format!("{:?}{cap} in {:?}, {lines} lines", self.fault, self.layout)
     }
 }

@@ -3,16 +3,19 @@
 //!
 //! Three features have 100 units each, and 70, 90 and 100 phone lines. A line has one caller at a
 //! time, so every denial is needless. The engines run the SDK, and count the denials themselves.
-//! The seed selects the fault, and whether the 100 units are a tenant's cap.
+//! The seed selects the layout, the fault, and whether the 100 units are a tenant's cap. With a backup
+//! set, no caller may be denied at all.
 //!
 //! | file | contents |
 //! |---|---|
 //! | `faults` | the steps of each fault, and its goals |
+//! | `layout` | sites and license sets |
 //! | `world` | the loop, and the callers |
 //! | `scenes` | scripts for rules that need an exact order of messages |
 //! | `tampering` | the mutations |
 
 mod faults;
+mod layout;
 mod scenes;
 pub(crate) mod tampering;
 mod world;

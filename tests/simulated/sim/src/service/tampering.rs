@@ -5,8 +5,10 @@ use leasehold_client::state_machine::RpcItems;
 use leasehold_grantor::receipt::Receipt;
 use leasehold_ledger::command::{AllocationLine, Command, ListedLine};
 use leasehold_ledger::time::{Moment, Timings};
-use leasehold_ledger::{AllocationState, Claim, Ledger, NodeView, Replica};
-use leasehold_messages::LedgerOperation;
+use leasehold_ledger::{AllocationState, Catalog, Claim, Ledger, NodeView, Replica};
+use leasehold_messages::{
+    AllocationResult, LedgerOperation, OperationResponse, PeerResponse, UnitBreakdown,
+};
 
 use crate::entitlements::first_receipt_key;
 use crate::mutation::Mutation;
@@ -33,6 +35,51 @@ pub(crate) fn mutate_command(mutation: Option<Mutation>, command: &mut Command) 
     if let (Some(Mutation::CallsNotListed), Command::ListCalls { lines, .. }) = (mutation, command)
     {
         lines.clear();
+    }
+}
+
+/// Replaces the rules by which backup sets start in time.
+pub(crate) fn mutate_suspicion(mutation: Option<Mutation>, ledger: &Ledger, command: &mut Command) {
+    match (mutation, &*command) {
+        (Some(Mutation::NoSuspicion), Command::Suspect { .. })
+        | (Some(Mutation::UseNotCounted), Command::CountActivation { .. }) => {
+            *command = Command::Unfreeze { allocations: Vec::new() };
+        }
+        // The set starts, but the node is not suspected.
+        (Some(Mutation::SuspectedPermitsNotLocked), Command::Suspect { .. }) => {
+            *command = Command::Activate {
+                set: crate::entitlements::parse("spare"),
+                for_ms: None,
+                is_drill: false,
+            };
+        }
+        // A crashed node's lease ends as if it had stopped.
+        (Some(Mutation::FrozenUnitsNoOutage), &Command::Freeze { node, epoch, .. }) => {
+            let held = ledger.view(node).allocations.into_iter();
+            let used =
+                held.map(|held| AllocationLine { allocation: held.allocation, units: held.units });
+            *command = Command::CloseLease { node, epoch, used: used.collect() };
+        }
+        _ => {}
+    }
+}
+
+pub(crate) fn mutate_response(mutation: Option<Mutation>, response: &mut PeerResponse) {
+    if mutation == Some(Mutation::RequestsNotHeld)
+        && let PeerResponse::Operated(
+            OperationResponse::Applied { results, .. }
+            | OperationResponse::InquiryAnswered { results, .. },
+        ) = response
+    {
+        for result in results.iter_mut().filter(|result| **result == AllocationResult::NotServed) {
+            *result = AllocationResult::Exhausted(UnitBreakdown::default());
+        }
+    }
+}
+
+pub(crate) fn mutate_catalog(mutation: Option<Mutation>, catalog: &mut Catalog) {
+    if mutation == Some(Mutation::ActivationWaitsForLease) {
+        catalog.unlimited_sets.values_mut().for_each(|set| set.starts_early = false);
     }
 }
 

@@ -4,14 +4,10 @@
 use std::collections::BTreeMap;
 
 use leasehold_client::state_machine::{CheckoutKey, NodeIndex};
-use leasehold_ledger::policy::TenantRules;
-use leasehold_ledger::units::Units;
-use leasehold_types::entitlement::FeatureLine;
+use leasehold_ledger::id::PoolId;
 
 use super::LOADS;
 use super::faults::{CallerRecord, FaultStep, ServiceCase};
-use crate::clock::LocalClock;
-use crate::entitlements::{parse, production_set};
 use crate::event::EngineIndex;
 use crate::mutation::Mutation;
 use crate::rng::SeededRng;
@@ -19,10 +15,12 @@ use crate::testbed::client::{CallNews, SdkClient};
 use crate::testbed::{DriverEvent, NODES, Testbed};
 
 /// One for each of [`LOADS`].
-const FEATURES: [&str; 3] = ["asr.tier1", "asr.tier2", "asr.tier3"];
+pub(super) const FEATURES: [&str; 3] = ["asr.tier1", "asr.tier2", "asr.tier3"];
 pub(super) const UNITS: u64 = 100;
 /// By then, the first long calls end.
 const FAULT_AT_MS: u64 = 80_000;
+/// This long after a fault, a dead node has lost its lease, and its units are still frozen.
+const FROZEN_AT_MS: u64 = 14_000;
 /// How long a run continues after service must be normal. It covers one more freeze.
 const AFTERMATH_MS: u64 = 35_000;
 /// The time between two calls of a line. Even without a fault, the leader may not know for 250 ms that
@@ -39,6 +37,7 @@ struct PhoneLine {
 enum ServiceTimer {
     CallerArrives(PhoneLine),
     CallEnds(PhoneLine, CheckoutKey),
+    CheckBackupSet,
     Fault(NodeIndex, FaultStep),
 }
 
@@ -61,7 +60,8 @@ pub(super) struct ServiceWorld {
 impl ServiceWorld {
     pub(super) fn new(seed: u64, case: ServiceCase, mutation: Option<Mutation>) -> Self {
         let mut rng = SeededRng::new(seed);
-        let mut cluster = new_cluster(case);
+        let mut cluster = case.layout.start(case.is_capped);
+        cluster.delays.failed_recall_ms = case.failed_recall_ms();
         cluster.driver.mutation = mutation;
         // The fault may come at any time between two heartbeats or renewals.
         let fault_at_ms = FAULT_AT_MS + rng.below(10_000);
@@ -71,6 +71,12 @@ impl ServiceWorld {
                 ServiceTimer::Fault(node, step),
             );
         }
+        if case.layout.has_quorum_after_each_fault() {
+            cluster.set_timer(
+                fault_at_ms + FROZEN_AT_MS - cluster.now_ms,
+                ServiceTimer::CheckBackupSet,
+            );
+        }
         for (feature, lines) in LOADS.into_iter().enumerate() {
             for (number, engine) in (0..lines).zip((0..NODES).cycle()) {
                 let line = PhoneLine { engine, feature, has_long_calls: number < lines / 3 };
@@ -78,7 +84,9 @@ impl ServiceWorld {
             }
         }
         for engine in 0..NODES {
-            cluster.add_engine(engine, SdkClient::new(engine, u128::from_be_bytes(rng.bytes16())));
+            let first_request_id = u128::from_be_bytes(rng.bytes16());
+            let client = SdkClient::near(engine, &case.layout.near_nodes(engine), first_request_id);
+            cluster.add_engine(engine, client);
         }
         let engines = Default::default();
         let end_ms = fault_at_ms + case.normal_after_ms() + AFTERMATH_MS;
@@ -111,6 +119,7 @@ impl ServiceWorld {
                 self.cluster.end_call(line.engine, key);
                 self.cluster.set_timer(GAP_MS, ServiceTimer::CallerArrives(line));
             }
+            ServiceTimer::CheckBackupSet => self.check_backup_set(),
             ServiceTimer::Fault(node, step) => match step {
                 FaultStep::Stop => self.cluster.stop(node),
                 FaultStep::Kill => self.cluster.kill(node),
@@ -119,6 +128,29 @@ impl ServiceWorld {
                 FaultStep::SetIsolated(is_isolated) => self.cluster.set_isolated(node, is_isolated),
             },
         }
+    }
+
+    fn check_backup_set(&mut self) {
+        let ledger = &self.cluster.replica.ledger;
+        let has_frozen = ledger.all_pool_totals().values().any(|totals| !totals.frozen.is_zero());
+        let is_unused = |pool: &PoolId| ledger.unused_backup_of(*pool).is_some();
+        let connected = self.cluster.machines.iter().filter(|machine| machine.is_connected());
+        let reports =
+            connected.filter_map(|machine| Some(machine.grantor.as_ref()?.status().report));
+        // A few calls may have begun since the last heartbeats.
+        let uncounted: u64 = reports
+            .flat_map(|report| report.pools)
+            .filter(|(pool, _)| is_unused(pool))
+            .map(|(_, used)| used.in_use)
+            .sum();
+        let violation = if has_frozen && ledger.sites().all(|(_, site)| site.is_healthy) {
+            "a site is healthy while units are frozen after a failure"
+        } else if uncounted > UNITS / 10 {
+            "backup units are in use, and their activation does not count"
+        } else {
+            return;
+        };
+        self.cluster.driver.violations.push(violation.to_owned());
     }
 
     fn note_news(&mut self, engine: EngineIndex, key: CheckoutKey, news: CallNews) {
@@ -144,18 +176,4 @@ impl ServiceWorld {
             self.cluster.set_timer(duration_ms, ServiceTimer::CallerArrives(line));
         }
     }
-}
-
-/// Under a cap, the licenses are plenty, so that only the permits can run out.
-fn new_cluster(case: ServiceCase) -> Testbed<ServiceTimer> {
-    let units = if case.is_capped { 10 * UNITS } else { UNITS };
-    let lines = FEATURES.map(|feature| FeatureLine { feature: parse(feature), units });
-    let clock = LocalClock::new(0, 0);
-    let machines = [(); NODES].map(|()| ("east", clock.clone()));
-    let mut cluster = Testbed::new(clock, machines, vec![production_set("main", lines.to_vec())]);
-    if case.is_capped {
-        let cap = FEATURES.map(|feature| (parse(feature), Units::new(UNITS).unwrap_or_default()));
-        cluster.set_policy([("default", TenantRules { cap: cap.into(), ..Default::default() })]);
-    }
-    cluster
 }

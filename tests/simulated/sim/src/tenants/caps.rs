@@ -77,7 +77,9 @@ impl SimWorld {
             // A node with an autonomy may be back while its other units are still frozen.
             let works = allocation.state == AllocationState::Live
                 && node.lease.as_ref().is_some_and(|lease| {
-                    lease.epoch == allocation.epoch && lease.is_live_and_connected()
+                    lease.epoch == allocation.epoch
+                        && lease.is_live_and_connected()
+                        && !lease.is_suspected
                 });
             if node.site != covered_site || works {
                 continue;

@@ -71,6 +71,7 @@ impl<Timer> ClusterDriver for TestbedDriver<Timer> {
         for command in commands.iter_mut() {
             tampering::mutate_command(self.mutation, ledger, command);
             service_tampering::mutate_command(self.mutation, command);
+            service_tampering::mutate_suspicion(self.mutation, ledger, command);
         }
         let bytes = encoded_len(&commands);
         self.traffic.commits += 1;
@@ -83,6 +84,7 @@ impl<Timer> ClusterDriver for TestbedDriver<Timer> {
 
     fn on_catalog(&mut self, catalog: &mut Catalog) {
         tampering::mutate_catalog(self.mutation, catalog);
+        service_tampering::mutate_catalog(self.mutation, catalog);
     }
 
     fn on_view(&self, mut view: NodeView) -> NodeView {
@@ -91,7 +93,8 @@ impl<Timer> ClusterDriver for TestbedDriver<Timer> {
         view
     }
 
-    fn on_response(&mut self, response: PeerResponse) -> PeerResponse {
+    fn on_response(&mut self, mut response: PeerResponse) -> PeerResponse {
+        service_tampering::mutate_response(self.mutation, &mut response);
         // Encoding small answers, too, would take too much time.
         if let Some(view) = response.view()
             && view.allocations.len() + view.removed.len() >= 1_000

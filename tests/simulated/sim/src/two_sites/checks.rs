@@ -26,7 +26,10 @@ impl SimWorld {
         self.kill_after_activation();
         if let Command::Holder { node, step: HolderStep::Report { report, .. } } = command
             && !report.activations.is_empty()
-            && let Some(episode) = self.raft.ledger.episodes().last()
+            && let Some(episode) = report
+                .activations
+                .keys()
+                .find_map(|set| self.raft.ledger.backup_state(set)?.episode.as_ref())
             && episode.adopted_ms == Some(self.raft.ledger.clock_ms())
         {
             let (activations, episodes) = self.two_sites.activations.entry(*node).or_default();

@@ -29,6 +29,7 @@ mod doctor;
 mod examples;
 mod exchange;
 mod formation;
+mod full_use;
 mod golden_status;
 mod hangs;
 mod identity;

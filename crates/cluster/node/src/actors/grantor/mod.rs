@@ -66,6 +66,8 @@ pub type RecordLeaseOpened =
 #[derive(Clone)]
 pub struct GrantorIdentity {
     pub config: GrantorConfig,
+    /// A witness takes only calls that find no other node, and no new ones.
+    pub is_witness: bool,
     pub process: ProcessId,
     /// Earlier processes of this node that have certainly ended.
     pub former_processes: Vec<ProcessId>,
@@ -134,6 +136,9 @@ impl GrantorTask {
         }
         if let Some(longest_ttl_ms) = identity.lost_checkout_ttl_ms {
             grantor.on_restored(now(&clock), longest_ttl_ms);
+        }
+        if identity.is_witness {
+            grantor.refuse_new_checkouts();
         }
         let actor_thread = GrantorThread {
             identity,

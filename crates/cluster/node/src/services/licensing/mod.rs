@@ -179,13 +179,14 @@ impl Licensing for LicensingService {
         self.store_report(client, bearer, request.into_inner()).await.map(Response::new)
     }
 
-    /// Service discovery: the members that have announced an address for engines.
+    /// Service discovery: the members that have announced an address for engines, except witnesses.
     async fn list_nodes(
         &self,
         _request: Request<v1::ListNodesRequest>,
     ) -> Result<Response<v1::ListNodesResponse>, Status> {
         let nodes = self.consensus.read(|replica| {
-            let members = replica.ledger.nodes().filter(|(_, node)| !node.removed);
+            let members =
+                replica.ledger.nodes().filter(|(_, node)| !node.removed && !node.is_witness());
             let serving = members.filter_map(|(_, node)| {
                 let address = node.announced.as_ref()?.engine_address.as_ref()?.to_string();
                 Some(v1::EngineNode { address, site: node.site.to_string() })

@@ -131,7 +131,9 @@ fn short_reservations(ledger: &Ledger) -> Vec<Finding<'_>> {
     let findings = short.filter_map(|status| {
         let tenant = ledger.policy().tenants().get(&status.tenant)?;
         let mut other_homes = production_homes(ledger, &status.feature);
-        other_homes.retain(|home| Some(*home) != tenant.rules.reserve_site.as_ref());
+        other_homes.retain(|home| {
+            Some(*home) != tenant.rules.reserve_site.as_ref().or(ledger.production_site())
+        });
         let advice = if other_homes.is_empty() {
             "Running production sets have too few units for all reservations".to_owned()
         } else {

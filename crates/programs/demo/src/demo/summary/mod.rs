@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leasehold_local_cluster::use_summary::{self, FeatureUse, UseInterval};
+
 pub use outage::OutageSummary;
 use over_issue::check_feature_use;
 use serde::Serialize;
@@ -54,7 +55,7 @@ pub struct Summary {
     pub checkout_p99_us: u64,
     pub checkout_longest_us: u64,
     /// Times of the checkouts while all nodes were healthy: after the first seconds and before the
-    /// first kill. This leaves out the scarce feature, which has too few units on purpose.
+    /// first kill.
     pub usual_p50_us: u64,
     pub usual_p99_us: u64,
     /// Phone calls whose licenses moved to another node, as the nodes counted them.
@@ -122,9 +123,7 @@ impl Summary {
         let warm_from_ms =
             granted.iter().map(|checkout| checkout.asked_ms).min().unwrap_or(0) + WARM_UP_MS;
         let is_usual = |checkout: &&GrantedCheckout| {
-            !checkout.is_scarce
-                && checkout.asked_ms >= warm_from_ms
-                && checkout.granted_ms < first_kill_ms
+            checkout.asked_ms >= warm_from_ms && checkout.granted_ms < first_kill_ms
         };
         let usual = granted.iter().filter(is_usual);
         let usual_us = sorted(usual.map(|checkout| micros(checkout.took)));
@@ -201,7 +200,7 @@ mod tests {
 
     fn granted(site: usize, asked_ms: u64, granted_ms: u64) -> GrantedCheckout {
         let took = Duration::from_millis(granted_ms - asked_ms);
-        GrantedCheckout { site, is_scarce: false, asked_ms, granted_ms, took }
+        GrantedCheckout { site, asked_ms, granted_ms, took }
     }
 
     fn outage() -> NodeOutage {

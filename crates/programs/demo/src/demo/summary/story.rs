@@ -5,7 +5,6 @@ use leasehold_display::{format_count, format_list};
 use super::text::format_ms_or_seconds;
 use super::{OutageSummary, Summary};
 use crate::demo::SITES;
-use crate::demo::licenses::SCARCE_FEATURE;
 
 const NEXT_STEP: &str = "Next: `leasehold demo --manual` lets you kill sites yourself. `--details` shows all measurements.";
 
@@ -43,7 +42,7 @@ impl Summary {
     fn callers_text(&self) -> String {
         let denied: u64 = self.denied.values().sum();
         if denied == 0 {
-            return format!("All {} callers got a license.", self.calls_granted);
+            return format!("No caller was turned away: all {} got a license.", self.calls_granted);
         }
         let needless = self.denied_needlessly;
         let excused = needless.callers.saturating_sub(needless.unexcused);
@@ -57,7 +56,7 @@ impl Summary {
         let causes = [
             (
                 denied.saturating_sub(needless.callers as u64),
-                format!("all licenses were in use. {SCARCE_FEATURE} has too few on purpose."),
+                "all licenses were in use.".to_owned(),
             ),
             (
                 excused as u64,

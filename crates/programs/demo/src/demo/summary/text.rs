@@ -6,7 +6,6 @@ use leasehold_display::{new_table, render_table};
 
 use super::{OutageSummary, Summary};
 use crate::demo::draws::free_again_text;
-use crate::demo::licenses::SCARCE_FEATURE;
 use crate::demo::observer::MovedCalls;
 use crate::demo::timeline::NodeOutage;
 
@@ -24,7 +23,7 @@ impl Summary {
              \n  units over-issued      {}\
              \n  denied                 {}{denial_details}\
              \n  a checkout took        p50 {}, p99 {}, the longest {}; outages included\
-             \n    in health            p50 {}, p99 {}; without the start, and without {SCARCE_FEATURE}\
+             \n    in health            p50 {}, p99 {}; without the start\
              \n  a draw took            p50 {}, the longest {}, of {} by followers\
              \n  calls that moved       {}: {covered} got other units; {reclaimed} kept theirs, \
                                         because the dead node's\

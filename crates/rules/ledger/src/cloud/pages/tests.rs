@@ -130,7 +130,9 @@ fn the_vendor_learns_of_a_week_of_isolation_and_of_each_holder_even_in_short_rep
     let wall_ms = 1_000 + i64::from(WEEK_S) * 1_000;
     ledger.apply(&Command::Heartbeat { heartbeats: Vec::new(), wall_ms, elapsed_ms: 0 });
     let active_ms = u64::from(WEEK_S) * 1_000;
-    let activations = [(spare.name, LocalActivation { active_ms, ..Default::default() })].into();
+    let activations =
+        [(spare.name, LocalActivation { active_ms, peaks: [(pool, 1)].into(), continues: None })]
+            .into();
     let report = AutonomyReport { activations, ..Default::default() };
     for node in [1, 2, 1] {
         let epoch = newest_epoch(&ledger, node);

@@ -304,6 +304,16 @@ fn member_record() -> impl Strategy<Value = Command> {
         (node(), number())
             .prop_map(|(node, epoch)| Command::ConfirmStopped { node, epoch: Epoch(epoch) }),
         Just(Command::RecordBackup),
+        (node(), number(), number()).prop_map(|(node, epoch, seq)| Command::Suspect {
+            node,
+            epoch: Epoch(epoch),
+            seq
+        }),
+        Just(Command::CountActivation { set: "spare".parse().unwrap() }),
+        proptest::sample::select(vec!["east", "west", "none"]).prop_map(|site| {
+            let [production, standby] = [site, "west"].map(|site| site.parse().unwrap());
+            Command::SetTwoSites(leasehold_ledger::TwoSites::FailOver { production, standby })
+        }),
         any::<(u64, u64)>().prop_map(|(unix_s, units)| {
             let second =
                 leasehold_ledger::usage::BurstSecond { unix_s, units: vec![(PoolId(0), units)] };

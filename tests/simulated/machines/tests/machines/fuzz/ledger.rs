@@ -129,7 +129,7 @@ fn the_fuzz_tests_generate_every_command() {
 }
 
 /// The number of variants of [`Command`].
-const COMMAND_KINDS: usize = 43;
+const COMMAND_KINDS: usize = 46;
 
 /// The match has no `_`, so a new command does not compile until it is added here.
 fn command_name(command: &Command) -> &'static str {
@@ -156,6 +156,9 @@ fn command_name(command: &Command) -> &'static str {
         Command::RecordConfiguration { .. } => "RecordConfiguration",
         Command::ConfirmStopped { .. } => "ConfirmStopped",
         Command::RecordBackup => "RecordBackup",
+        Command::Suspect { .. } => "Suspect",
+        Command::CountActivation { .. } => "CountActivation",
+        Command::SetTwoSites(_) => "SetTwoSites",
         Command::CountBurstUse { .. } => "CountBurstUse",
         Command::RevokeCertificate { .. } => "RevokeCertificate",
         Command::Holder { .. } => "Holder",
@@ -281,7 +284,7 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
         Command::Allocate { node, epoch, .. }
         | Command::Fence { node, epoch, .. }
         | Command::ConfirmStopped { node, epoch } => *epoch = view_of(node).newest_epoch,
-        Command::Freeze { node, epoch, seq, .. } => {
+        Command::Freeze { node, epoch, seq, .. } | Command::Suspect { node, epoch, seq } => {
             if let Some(lease) = ledger.node(*node).and_then(|record| record.lease.as_ref()) {
                 (*epoch, *seq) = (lease.epoch, lease.seq);
             }
@@ -330,6 +333,8 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
         | Command::SignIn(_)
         | Command::RecordConfiguration { .. }
         | Command::RecordBackup
+        | Command::CountActivation { .. }
+        | Command::SetTwoSites(_)
         | Command::CountBurstUse { .. }
         | Command::RevokeCertificate { .. }
         | Command::RecordMemberChange { .. } => {}

@@ -136,6 +136,7 @@ fn event(ledger: &Ledger, kind: &EventKind) -> String {
         }
         EventKind::SiteDrained { site, .. } => format!("site {site} drained"),
         EventKind::StillOverridden { target, days, .. } => format!("{target:?} for {days} days"),
+        EventKind::TwoSitesDecided(decision) => format!("two sites: {decision:?}"),
         EventKind::SetPlaced { set } => format!("set {set} placed"),
         EventKind::SiteResumed { site } => format!("site {site} resumed"),
         EventKind::DrainsSuspended { is_suspended } => describe_drains(*is_suspended).into(),

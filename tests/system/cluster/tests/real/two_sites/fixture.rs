@@ -2,7 +2,6 @@
 //! `spare`. Each node has a network namespace. All engines share one address, so they reach the other site's nodes
 //! through proxies, which are cut with the link.
 
-use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -51,40 +50,19 @@ impl Layout {
 
 impl TwoSites {
     pub(super) async fn start(layout: Layout, timings: Timings) -> Self {
-        let cluster = Self::prepare(layout, timings, NetworkMode::Namespaces);
-        Self::form(cluster, layout, timings, Cluster::hub_address(7500)).await
+        Self::form(Self::prepare(layout, timings), layout, timings, false).await
     }
 
     /// The nodes run the last release, with the default timings.
     pub(super) async fn start_released(layout: Layout) -> Self {
         let timings = Timings::default();
-        let mut cluster = Self::prepare(layout, timings, NetworkMode::Namespaces);
+        let mut cluster = Self::prepare(layout, timings);
         cluster.set_program(&released_programs().join("leasehold"));
-        Self::form(cluster, layout, timings, Cluster::hub_address(7500)).await
+        Self::form(cluster, layout, timings, true).await
     }
 
-    /// Proxies connect the nodes instead of namespaces, because only they can delay.
-    pub(super) async fn start_apart(
-        layout: Layout,
-        timings: Timings,
-        round_trip: Duration,
-    ) -> Self {
-        run_command("ip link set lo up").unwrap();
-        let cluster = Self::prepare(layout, timings, NetworkMode::Mesh);
-        let sites = Self::form(cluster, layout, timings, free_address().unwrap()).await;
-        for node in layout.nodes() {
-            sites.engine_link.set_round_trip(ENGINES, node, round_trip);
-        }
-        for &east in layout.east {
-            layout
-                .west
-                .iter()
-                .for_each(|west| sites.cluster.mesh().set_round_trip(east, *west, round_trip));
-        }
-        sites
-    }
-
-    fn prepare(layout: Layout, timings: Timings, network_mode: NetworkMode) -> Cluster {
+    fn prepare(layout: Layout, timings: Timings) -> Cluster {
+        let network_mode = NetworkMode::Namespaces;
         let max_node_id = layout.nodes().len() as u64;
         let standard = ClusterSettings::standard();
         let mut cluster =
@@ -98,7 +76,7 @@ impl TwoSites {
         mut cluster: Cluster,
         layout: Layout,
         timings: Timings,
-        vendor: SocketAddr,
+        is_released: bool,
     ) -> Self {
         let sets = vec![
             production_set("production", None, [UNITS, PRODUCTION_MARKER]).unwrap(),
@@ -107,15 +85,24 @@ impl TwoSites {
         cluster.form_with_sets(layout.nodes().len() as u64, sets.clone()).await;
 
         let directory = cluster.path("license-node");
-        let mut license_node = LicenseNode::new(vendor, &leasehold_program(), directory).unwrap();
+        let mut license_node =
+            LicenseNode::new(Cluster::hub_address(7500), &leasehold_program(), directory).unwrap();
         license_node.set_up(Some(&vendor_key())).unwrap();
         license_node.order_sets("first", &sets).unwrap();
         license_node.start(&[]).await.unwrap();
         enroll(&mut cluster, &license_node).await;
 
-        for (set, home) in [("production", "east"), ("spare", "west")] {
-            let line = format!("set place {set} --home {home} --autonomy unlimited --reason test");
-            run_admin(&mut cluster, 1, &line.split(' ').collect::<Vec<_>>()).await;
+        let lines: &[&str] = if is_released {
+            &[
+                "set place production --home east --autonomy unlimited",
+                "set place spare --home west --autonomy unlimited",
+            ]
+        } else {
+            &["cluster two-sites --production east --disks-never-cloned"]
+        };
+        for line in lines {
+            let arguments: Vec<&str> = line.split(' ').chain(["--reason", "test"]).collect();
+            run_admin(&mut cluster, 1, &arguments).await;
         }
         cluster.apply_policy(1, POLICY).await;
         let mut sites =

@@ -16,8 +16,8 @@ use super::TIMEOUT;
 
 /// Each set has these units.
 pub(super) const UNITS: (&str, u64) = ("asr.tier1", 40);
-pub(super) const PRODUCTION_MARKER: (&str, u64) = ("marker.production", 2);
-pub(super) const SPARE_MARKER: (&str, u64) = ("marker.spare", 2);
+pub(crate) const PRODUCTION_MARKER: (&str, u64) = ("marker.production", 2);
+pub(crate) const SPARE_MARKER: (&str, u64) = ("marker.spare", 2);
 /// The phone lines use 36 units, and all belong to this tenant.
 pub(super) const POLICY: &str =
     "soft_caps = true\n[tenants.acme]\nclients = [\"*\"]\ncap = { \"asr.tier1\" = 38 }\n";
@@ -32,7 +32,8 @@ const LONG_CALLS: CallPattern = CallPattern {
 /// These stay on the backup set until they end, because engines move no call away from their own site.
 const WEST_CALLS: CallPattern = CallPattern { duration_range_ms: (35_000, 50_000), ..LONG_CALLS };
 const SHORT_CALLS: CallPattern = CallPattern { duration_range_ms: (1_000, 5_000), ..LONG_CALLS };
-const MARKER_CALLS: [&[(&str, u64)]; 2] = [&[(PRODUCTION_MARKER.0, 1)], &[(SPARE_MARKER.0, 1)]];
+pub(crate) const MARKER_CALLS: [&[(&str, u64)]; 2] =
+    [&[(PRODUCTION_MARKER.0, 1)], &[(SPARE_MARKER.0, 1)]];
 
 pub(super) struct Load {
     timings: Timings,

@@ -1,10 +1,9 @@
 //! Two data centers fail over without an operator, while a capped tenant uses 90 % of the licenses. The engines of
 //! both sites survive each fault. `make slow T=two-sites` runs all layouts with the default timings.
 
-mod fast_failover;
 mod fixture;
 mod life;
-mod load;
+pub(crate) mod load;
 
 use std::time::Duration;
 
@@ -15,7 +14,6 @@ use leasehold_cluster_tests::{
 };
 use leasehold_ledger::time::Timings;
 
-use self::fast_failover::{measure_failover, start_distant, start_fast};
 use self::fixture::{Layout, TwoSites};
 use self::load::{Load, UNITS};
 use crate::recovery::run_line;
@@ -72,20 +70,6 @@ scenes! {
 }
 
 scenes! {
-    #[ignore = "takes a minute: make slow T=two-sites"]
-    start_fast:
-    east_of_1_and_1_dies_with_fast_timings: measure_failover(ONE_AND_ONE);
-    east_of_2_and_2_dies_with_fast_timings: measure_failover(TWO_AND_TWO);
-}
-
-scenes! {
-    #[ignore = "takes a minute: make slow T=two-sites"]
-    start_distant:
-    east_of_1_and_1_dies_20_ms_away: measure_failover(ONE_AND_ONE);
-    east_of_2_and_2_dies_20_ms_away: measure_failover(TWO_AND_TWO);
-}
-
-scenes! {
     #[ignore = "builds an earlier release: make slow T=two-sites"]
     start_released:
     the_nodes_of_1_and_1_are_upgraded_and_rolled_back: upgrade_and_roll_back(ONE_AND_ONE);
@@ -100,13 +84,10 @@ async fn start_standard(layout: Layout) -> TwoSites {
     TwoSites::start(layout, Timings::default()).await
 }
 
-/// A longer checkout and an early activation leave calls time to move on a busy machine.
+/// A longer checkout leaves calls time to move on a busy machine.
 async fn start_quick(layout: Layout) -> TwoSites {
     let timings = Timings { checkout_ttl_ms: 15_000, ..ClusterSettings::quick().timings };
-    let mut sites = TwoSites::start(layout, timings).await;
-    let place = "set place spare --activate-after 1s --reason test";
-    run_line(&mut sites.cluster, 1, place).await.assert_exit(0, "");
-    sites
+    TwoSites::start(layout, timings).await
 }
 
 async fn lose_east(sites: TwoSites) {
