@@ -334,7 +334,10 @@ fn contact_and_sites() {
         "leasehold_site_served_elsewhere",
         "1 if only nodes of other sites serve the site's engines, although its own nodes are up."
     );
-    describe_gauge!("leasehold_backup_set_active", "1 while the backup set is active.");
+    describe_gauge!(
+        "leasehold_backup_set_active",
+        "1 while the backup set is active, once a call has used it or an operator has activated it."
+    );
     describe_gauge!(
         "leasehold_backup_set_episodes",
         "How often the backup set was active, among the newest 1000 activations of all backup sets."

@@ -267,7 +267,8 @@ pub(super) fn isolation(ledger: &Ledger, node: NodeId, grantor: &GrantorStatus, 
     for set in isolated.open_sets() {
         gauge!("leasehold_isolated_set_open", "set" => set.to_string()).set(1.0);
     }
-    for set in &grantor.local_decisions.activated {
+    let activations = grantor.report.autonomy.activations.iter();
+    for (set, _) in activations.filter(|(_, activation)| !activation.peaks.is_empty()) {
         gauge!("leasehold_backup_set_active", "set" => set.to_string()).set(1.0);
     }
     if let Some(count) = grantor.report.autonomy.contact {

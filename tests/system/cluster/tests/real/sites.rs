@@ -85,8 +85,11 @@ async fn kill_site(settings: ClusterSettings, calls: usize, role: KilledRole) {
     engines.add(calls / LONG_CALLS.concurrent_calls, &survivor_config, LONG_CALLS);
     wait_for_running_calls(&use_log, 4 * calls, activation_timeout(&settings.timings, role)).await;
     println!("{role:?}: {calls} new calls run {:?} after site {site} died", killed_at.elapsed());
-    let status = failover_status(&mut cluster, survivors[0]).await;
-    assert!(status.contains(&format!("{site}  down")), "{status}");
+    let status = wait_until("the site is down", TIMEOUT * 2, async || {
+        let status = failover_status(&mut cluster, survivors[0]).await;
+        status.contains(&format!("{site}  down")).then_some(status)
+    })
+    .await;
     assert!(status.contains(&format!("active for {site}")), "{status}");
 
     cluster.start_node(dying);
@@ -222,7 +225,7 @@ async fn flap_link(
 fn activation_timeout(timings: &Timings, role: KilledRole) -> Duration {
     let election_ms = if role == KilledRole::Leader { 2 * timings.election_max_ms } else { 0 };
     let lease_ms = timings.end_lease_after_ms() + timings.heartbeat_ms;
-    Duration::from_millis(lease_ms + timings.activation_delay_ms() + election_ms + 1_000)
+    Duration::from_millis(lease_ms + election_ms + 1_000)
 }
 
 #[tokio::test(flavor = "multi_thread")]

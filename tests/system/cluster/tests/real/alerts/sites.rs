@@ -26,13 +26,9 @@ const LONG_CALLS: CallPattern = CallPattern {
     wait_ms: 0,
 };
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// The alerts that fire if the only node of a site dies, and a backup set covers the site.
-const SITE_DOWN_ALERTS: [&str; 4] = [
-    "LeaseholdBackupSetActive",
-    "LeaseholdNodeDown",
-    "LeaseholdPeerUnreachable",
-    "LeaseholdSiteDown",
-];
+/// The alerts that fire if the only node of a site dies, and no call uses its backup set.
+const SITE_DOWN_ALERTS: [&str; 3] =
+    ["LeaseholdNodeDown", "LeaseholdPeerUnreachable", "LeaseholdSiteDown"];
 
 /// A drain announces maintenance, so it silences the site's alerts until operators resume the site.
 #[tokio::test(flavor = "multi_thread")]
@@ -68,6 +64,10 @@ async fn a_site_that_is_off_sends_alerts_unless_operators_have_drained_it() {
     monitored
         .expect_alerts("the maintenance has ended, and its node is still off", &SITE_DOWN_ALERTS)
         .await;
+    let client = EngineGroup::new().client(&monitored.cluster.engine_config(&[other], ""));
+    drop(client.checkout(&[(FEATURE, 31)]).await.unwrap());
+    let with_backup = [&SITE_DOWN_ALERTS[..], &["LeaseholdBackupSetActive"]].concat();
+    monitored.expect_alerts("a call has used the backup set", &with_backup).await;
     monitored.cluster.start_node(failing_node);
     monitored.expect_alerts("its node is back", &[]).await;
 }
@@ -248,8 +248,7 @@ async fn a_backup_site_that_serves_without_a_quorum_sends_only_warnings_about_it
 
     monitored.cluster.kill_9(1);
     monitored.cluster.kill_9(3);
-    let serving =
-        ["LeaseholdNodeDown", "LeaseholdServingWithoutLeader", "LeaseholdBackupSetActive"];
+    let serving = ["LeaseholdNodeDown", "LeaseholdServingWithoutLeader"];
     monitored.expect_alerts("only the backup site runs", &serving).await;
     monitored.cluster.start_node(1);
     monitored.cluster.start_node(3);

@@ -10,7 +10,7 @@ use leasehold_client::ClientConfig;
 use leasehold_clock::Clock;
 use leasehold_cluster_tests::{
     Cluster, ClusterSettings, NetworkMode, enroll, leasehold_program, released_programs, run_admin,
-    run_command, vendor_key, wait_until,
+    vendor_key, wait_until,
 };
 use leasehold_ledger::time::Timings;
 use leasehold_local_cluster::license_node::LicenseNode;
