@@ -36,7 +36,6 @@
 //! | 10.1 s | The leader ends X's lease. |
 //! | 11 s | The next view shows that. The reclaim succeeds, and the engine gets a new receipt. |
 
-use leasehold_ledger::SetState;
 use leasehold_ledger::command::{ActionOutcome, ActionRefusal, AllocationAction};
 use leasehold_ledger::id::{CheckoutId, NodeId};
 use leasehold_ledger::policy::CallTag;
@@ -83,7 +82,7 @@ impl Grantor {
         if self.calls.move_of(id).is_some_and(has_other_units) {
             return Err(DenialKind::NotReady);
         }
-        if !renewal.is_last && self.should_stay_at_home(now, &receipt, renewal.age_ms) {
+        if !renewal.is_last && self.should_refuse_move(now, &receipt, renewal.age_ms) {
             // The SDK would repeat a planned move after `NotReady`.
             return Err(DenialKind::Draining);
         }
@@ -126,34 +125,6 @@ impl Grantor {
             self.serve_queue(now);
         }
         Ok(())
-    }
-
-    /// Whether a call must keep its unlimited production units at their healthy home. Engines move calls to their
-    /// own site, and if that then dies with the quorum, the home lacks those units for the whole outage.
-    /// A call on an active resident backup set stays, too, if this node is busy.
-    /// A call whose renewal is overdue may move, because its engine may reach no other node.
-    fn should_stay_at_home(&self, now: Now, receipt: &Receipt, age_ms: u64) -> bool {
-        let is_busy = |line: &ReceiptLine| {
-            let feature = self.catalog.feature_of(line);
-            let balance =
-                feature.and_then(|it| self.pools.feature_balance(&self.catalog, now.steady, it));
-            balance.is_some_and(|balance| balance.free < balance.in_use)
-        };
-        let belongs_elsewhere = |line: &ReceiptLine| {
-            self.catalog.set_of(line.pool).is_some_and(|set| {
-                // The call would keep its backup units, too, for a TTL. At a busy site, new callers need both.
-                let would_double =
-                    set.is_resident_backup() && set.state == SetState::Active && is_busy(line);
-                (set.stays_at_home() || would_double)
-                    && set.home.as_ref() != Some(&self.config.site)
-            })
-        };
-        receipt.node != self.config.node
-            && !self.unlimited.autonomy.view.site_nodes.contains(&receipt.node)
-            && self.calls.sources.source_node(receipt.node).epoch.is_some()
-            && !self.catalog.is_overdue(age_ms)
-            && self.lease.has_leader(now.steady, self.catalog.timings())
-            && receipt.lines.iter().any(belongs_elsewhere)
     }
 
     /// Builds up to `limit` reclaim actions for the next batch to the ledger, and marks them as in

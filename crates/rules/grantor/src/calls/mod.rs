@@ -27,6 +27,7 @@ pub(super) mod slow_moves;
 pub(super) mod sources;
 mod substitution;
 pub(super) mod transitions;
+mod unwanted_moves;
 mod validation;
 
 use std::collections::{BTreeSet, VecDeque};
