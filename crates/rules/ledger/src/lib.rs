@@ -379,9 +379,7 @@ impl Ledger {
             }
             Command::CloseLease { node, epoch, used } => self.close_lease(*node, *epoch, used)?,
             Command::ListCalls { node, epoch, lines } => self.list_calls(*node, *epoch, lines),
-            Command::Fence { node, epoch, powered_off } => {
-                self.fence(*node, *epoch, *powered_off)?
-            }
+            Command::Fence { node, epoch, powered_off: off } => self.fence(*node, *epoch, *off)?,
             Command::Unfence { node } => self.unfence(*node)?,
             Command::Announce { node, announcement } => self.announce(*node, announcement)?,
             Command::RecordMemberChange { node, change } => self.record_change(*node, change)?,
@@ -398,9 +396,7 @@ impl Ledger {
             Command::SetTimings { after, timings } => self.set_timings(*after, *timings)?,
             Command::FinishTimingsChange { change } => self.finish_timings_change(*change),
             Command::Ordered { order, command } => return self.apply_ordered(order, command),
-            Command::Place { set, after, placement } => {
-                self.set_placement(set, *after, placement)?
-            }
+            Command::Place { set, after, placement } => self.place(set, *after, placement)?,
             Command::Activate { set, for_ms, is_drill } => {
                 self.activate(set, *for_ms, *is_drill)?
             }

@@ -416,8 +416,7 @@ impl MemberProcess {
             dialer.clone().transport(),
         )
         .await?;
-        let process = process_id(number);
-        let recorder = directory.clone();
+        let (process, recorder) = (process_id(number), directory.clone());
         let identity = GrantorIdentity {
             config: GrantorConfig { node, site: peer.site.clone(), max_units_per_client: None },
             is_witness: false,

@@ -66,14 +66,14 @@ macro_rules! mutations {
 
 mutations! {
     /// Leases: the holder of a lease ignores that its clock may be slow.
-    HolderIgnoresDrift = ("a node ignores that its clock may be slow", 199)
+    HolderIgnoresDrift = ("a node ignores that its clock may be slow", 415)
         => ["although its lease"],
     /// Leases: the holder of a lease keeps no margin.
     HolderKeepsNoMargin = ("a node keeps no margin before its lease ends", 259)
         => ["although its lease"],
     /// Leases: the holder of a lease counts from its newest heartbeat, even if an older one
     /// was acknowledged.
-    HolderCountsFromAnswer = ("a node counts its lease from a later heartbeat", 40_000_666)
+    HolderCountsFromAnswer = ("a node counts its lease from a later heartbeat", 40_001_326)
         => ["although its lease"],
     /// Leases: the holder of a lease keeps granting and renewing after the end of the lease.
     HolderKeepsGranting = ("a node grants and renews after its lease has ended", 3)
@@ -102,7 +102,7 @@ mutations! {
         => ["engines may use"],
     /// Checkout lifetime (ADR 7): the grantor grants the units of an expired checkout again after
     /// exactly one TTL.
-    GrantorHoldsForTtlOnly = ("a node ignores that an engine's clock may be slow", 23)
+    GrantorHoldsForTtlOnly = ("a node ignores that an engine's clock may be slow", 27)
         => ["engines may use"],
     /// Checkout lifetime: if ρ is above the 1 % that engines subtract, the grantor does not
     /// subtract the rest.
@@ -118,21 +118,21 @@ mutations! {
     LapseAtOnce = ("the leader does not wait for a lease that may still run", 5)
         => ["although its lease"],
     /// Restarts: a new process continues the epoch of its predecessor.
-    SameEpochAfterRestart = ("a restarted node keeps its epoch", 23)
+    SameEpochAfterRestart = ("a restarted node keeps its epoch", 27)
         => ["engines may use"],
     /// Checkout moves: each time a receipt is shown, it moves units.
-    ReclaimedTwice = ("one receipt moves units twice", 34)
+    ReclaimedTwice = ("one receipt moves units twice", 66)
         => ["double use"],
     /// Checkout moves: units that moved with a checkout may be granted to other engines.
     ReclaimedUnitsAreFree = ("units that moved with a call go to another engine", 25)
         => ["engines may use"],
     /// Checkout moves (ADR 6): the ledger forgets where a checkout went while engines may still
     /// show its old receipt.
-    ForwardingRecordDroppedAtOnce = ("the ledger forgets where a checkout has moved", 40_000_034)
+    ForwardingRecordDroppedAtOnce = ("the ledger forgets where a checkout has moved", 40_000_046)
         => [LOST_CALL_PREFIX, "engines may use"],
     /// Checkout moves (ADR 12): the ledger forgets where merged units were while receipts still
     /// name that place.
-    MergeRecordDroppedAtOnce = ("the ledger forgets where merged units were", 1978)
+    MergeRecordDroppedAtOnce = ("the ledger forgets where merged units were", 2366)
         => [LOST_CALL_PREFIX, "engines may use"],
     /// Reductions: a grantor keeps granting from a pool that has lost units in a reduction.
     ReductionIgnored = ("a node ignores a reduction", 28)
@@ -158,10 +158,10 @@ mutations! {
     LeaseEndedByNewTimings = ("an older lease is ended by a changed T", 22)
         => ["although its lease"],
     /// Changed timings: a grantor ends all checkouts by the new timings.
-    GrantorHoldsByNewTimings = ("older checkouts are ended by a changed TTL", 467)
+    GrantorHoldsByNewTimings = ("older checkouts are ended by a changed TTL", 787)
         => ["engines may use"],
     /// Changed timings: earlier promises count as expired at once.
-    PromisesForgottenAtOnce = ("the old timings end at once after a change", 910)
+    PromisesForgottenAtOnce = ("the old timings end at once after a change", 1438)
         => ["although its lease", "unfrozen while", "engines may use"],
     /// Waiting requests (ADR 14): a node ignores recalls of its idle units.
     RecallsIgnored = ("a node ignores recalls of idle units", 440)
@@ -170,13 +170,13 @@ mutations! {
     WaitTimesNotReported = ("a node ignores requests that wait at other nodes", 5)
         => ["service: longest waiters served first"],
     /// Failover: no leader reports the time to the ledger's clock.
-    LedgerClockStopped = ("the ledger's clock stops", 89)
-        => ["its backup set is still on standby"],
+    LedgerClockStopped = ("the ledger's clock stops", 21)
+        => ["a backup set is active long after the last fault"],
     /// Failover: grantors keep granting from a backup set that is not needed any more.
-    DrainingSetGranted = ("a node keeps granting from a draining backup set", 47)
+    DrainingSetGranted = ("a node keeps granting from a draining backup set", 59)
         => ["which was closed or overdrawn"],
     /// Failover: an outage also activates a backup set after the site has become healthy.
-    ActiveForHealthySite = ("a backup set is activated for a healthy site", 2)
+    ActiveForHealthySite = ("a backup set is activated for a healthy site", 78)
         => ["for a healthy site"],
     /// Denials: a grantor takes its reasons from the license sets of the first entitlement.
     DenialsByOldSets = ("denials give the reasons of old license sets", 1)
@@ -186,7 +186,7 @@ mutations! {
     AutonomyEndsWithLease = ("an isolated node's autonomy ends with its lease", 23)
         => ["although its lease"],
     /// Autonomy: the ledger shortens a promise before the node has confirmed that it knows.
-    AutonomyShortenedUnconfirmed = ("an autonomy is shortened before the node knows", 23)
+    AutonomyShortenedUnconfirmed = ("an autonomy is shortened before the node knows", 79)
         => ["although its lease"],
     /// Autonomy: nodes learn the promise that the ledger still waits for, and not the new, shorter
     /// one.
@@ -351,13 +351,13 @@ mutations! {
     StandbyUnitsFreed = ("standby units are freed after one lease", 2_000_000_008)
         => ["a disk records"],
     /// Unlimited autonomy: a fence frees the units of a machine that is off, although it may boot again.
-    PoweredOffFrees = ("a powered-off node loses its unlimited units", 2_040_000_090)
+    PoweredOffFrees = ("a powered-off node loses its unlimited units", 2_040_000_394)
         => ["a disk records"],
     /// Unlimited autonomy: the removal of a node frees its units.
     RemovalFrees = ("a removal frees unlimited units", 2_040_000_042)
         => ["a disk records"],
     /// Unlimited autonomy: a new lease frees the units of the old one.
-    OpenLeaseFrees = ("a new lease frees unlimited units", 2_000_000_001)
+    OpenLeaseFrees = ("a new lease frees unlimited units", 2_000_000_005)
         => ["a disk records"],
     /// Unlimited autonomy: a node gives units away before its record has shrunk.
     RecordShrinksLate = ("the record shrinks after a return", 2_000_000_001)
@@ -378,11 +378,11 @@ mutations! {
     ActivationNotReported = ("an activation is never reported", 2_000_000_003)
         => ["never counts"],
     /// Unlimited autonomy: an adopted activation stays on the disk.
-    ActivationReportedTwice = ("an activation is reported twice", 2_000_000_957)
+    ActivationReportedTwice = ("an activation is reported twice", 2_000_001_041)
         => ["counts twice"],
     /// Checkout moves: a checkout expires while its node reclaims some of its units, and is renewed with
     /// those alone.
-    ReturningCallShrinks = ("a renewal shrinks a returning call", 40_000_187)
+    ReturningCallShrinks = ("a renewal shrinks a returning call", 40_000_247)
         => ["licenses a call that uses"],
     /// Checkout moves: each renewal begins a slow move from the start.
     SlowMoveStartsOver = ("a slow move starts over", 40_000_024)

@@ -366,7 +366,7 @@ impl Ledger {
 
     /// Replaces the placement of a set, if `expected_number` is the number of the current one
     /// (compare-and-set). The default placement deletes the current one.
-    pub(crate) fn set_placement(
+    pub(crate) fn place(
         &mut self,
         set: &SetName,
         expected_number: u64,

@@ -133,9 +133,9 @@ impl ServiceCase {
     /// The loss of the only site is no single fault, so there it is that of one node.
     fn site_steps(self, step: FaultStep) -> Vec<(u64, NodeIndex, FaultStep)> {
         let sites = self.layout.sites();
-        let is_lost = |node: &NodeIndex| match self.layout {
-            SiteLayout::OneSite => *node == self.victim,
-            _ => sites[*node] == sites[self.victim],
+        let is_lost = |node: &NodeIndex| {
+            *node == self.victim
+                || (self.layout != SiteLayout::OneSite && sites[*node] == sites[self.victim])
         };
         (0..sites.len()).filter(is_lost).map(|node| (0, node, step)).collect()
     }

@@ -285,9 +285,7 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
         | Command::Fence { node, epoch, .. }
         | Command::ConfirmStopped { node, epoch } => *epoch = view_of(node).newest_epoch,
         Command::Freeze { node, epoch, seq, .. } | Command::Suspect { node, epoch, seq } => {
-            if let Some(lease) = ledger.node(*node).and_then(|record| record.lease.as_ref()) {
-                (*epoch, *seq) = (lease.epoch, lease.seq);
-            }
+            (*epoch, *seq) = ledger.lease(*node).map_or((*epoch, *seq), |it| (it.epoch, it.seq));
         }
         Command::CloseLease { node, epoch, used } => {
             let view = view_of(node);

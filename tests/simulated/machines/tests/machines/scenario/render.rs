@@ -153,9 +153,7 @@ fn event(ledger: &Ledger, kind: &EventKind) -> String {
         EventKind::WorkUnbilled { work } => format!("possibly unbilled: {work:?}"),
         EventKind::EntrySkipped { index } => format!("entry {index} skipped"),
         EventKind::LevelRaised { from, to } => format!("format level {from} raised to {to}"),
-        EventKind::NodeIdContested { node, .. } => {
-            format!("ALARM: two processes under the id of {}", name(node))
-        }
+        EventKind::NodeIdContested { node, .. } => contested(&name(node)),
         EventKind::Leaderless { for_ms } => format!("no leader for {for_ms} ms"),
         EventKind::Recovered { mode, .. } => format!("recovered: {mode:?}"),
         EventKind::PolicySet { revision, .. } => format!("policy {revision} set"),
@@ -197,4 +195,8 @@ pub(super) fn pool(ledger: &Ledger, id: PoolId) -> String {
         || format!("pool {id}"),
         |pool| format!("{}/{}", pool.spec.set, pool.spec.feature),
     )
+}
+
+fn contested(node: &impl std::fmt::Display) -> String {
+    format!("ALARM: two processes under the id of {node}")
 }
