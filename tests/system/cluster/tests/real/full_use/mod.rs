@@ -76,7 +76,10 @@ async fn a_busy_hour_shows_the_vendor_no_unused_activation() {
     for round in (0..).take_while(|_| Clock::Steady.now() < start_ms + minutes * 60_000) {
         let cluster = &mut scene.cluster;
         match round % 3 {
-            0 => drop(run_admin(cluster, 1, &["node", "step-down"]).await),
+            0 => {
+                let leader = cluster.leader(1).await.to_string();
+                run_admin(cluster, 1, &["node", "step-down", &leader]).await;
+            }
             1 => {
                 for &node in &nodes {
                     cluster.stop(node).await;
