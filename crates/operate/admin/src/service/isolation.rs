@@ -20,14 +20,26 @@ pub(crate) struct IsolatedNode<'a> {
 }
 
 impl<'a> IsolatedNode<'a> {
-    /// `None` if the node has a lease, or no units that it may grant without one.
+    /// `None` if the node has no units that it may grant without a lease. Also while its lease lasts, unless it
+    /// has missed the leader for so long that it has activated a backup set.
     pub(crate) fn new(
         ledger: &'a Ledger,
         node: NodeId,
         grantor: &'a GrantorStatus,
         now: Moment,
     ) -> Option<Self> {
-        grantor.is_isolated(now).then_some(Self { ledger, node, grantor, now })
+        let timings = ledger.timings().unwrap_or_default();
+        let is_overdue = |until: Moment| {
+            now + timings.grant_window_ms() >= until + timings.response_overdue_ms()
+        };
+        let has_started_early = !grantor.local_decisions.activated.is_empty()
+            && grantor.grant_until.is_some_and(is_overdue);
+        (has_started_early || grantor.is_isolated(now)).then_some(Self {
+            ledger,
+            node,
+            grantor,
+            now,
+        })
     }
 
     /// The sets from which new callers get units, if some are free.

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use leasehold_display::{format_count, set_state_label};
+use leasehold_display::set_state_label;
 use leasehold_local_cluster::vendor::{backup_set, production_set};
 use leasehold_wire::v1;
 use serde::Serialize;
@@ -56,14 +56,10 @@ impl TwoSitesReport {
     #[must_use]
     pub fn text(&self) -> String {
         let Self { calls_granted, calls_denied, calls_lost, .. } = self;
-        let denied = if *calls_denied == 0 {
-            "No callers".to_owned()
-        } else {
-            format_count(*calls_denied, "caller")
-        };
+        let denied = if *calls_denied == 0 { "None".to_owned() } else { calls_denied.to_string() };
         format!(
             "\nVerdict: {}. West served new callers {} after the kill, without an operator.\n\
-             {denied} of {} were turned away, and {calls_lost} running calls lost their license.\n",
+             {denied} of {} callers were turned away, and {calls_lost} running calls lost their license.\n",
             if self.is_good { "good" } else { "BAD" },
             super::summary::format_seconds(self.failover_ms),
             *calls_granted as u64 + calls_denied
