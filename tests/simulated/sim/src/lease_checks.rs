@@ -16,7 +16,7 @@ use leasehold_ledger::command::{
 };
 use leasehold_ledger::id::{AllocationId, CheckoutId, Epoch, FeatureId, PoolId};
 use leasehold_ledger::{AllocationState, FrozenLease, Ledger, NotServedReason, Pool};
-use leasehold_messages::{Denial, FeatureUnits};
+use leasehold_messages::{Denial, DenialKind, FeatureUnits};
 
 use crate::clock::{MS, SECOND, TrueTime};
 use crate::engine::EngineStage;
@@ -372,6 +372,13 @@ impl SimWorld {
         let site = &self.machines[state.machine].site;
         // The grantor has not received the newest license sets yet, so its reason may differ.
         if state.grantor.catalog_version() < ledger.catalog_version() {
+            return;
+        }
+        // The ledger does not show a backup set that the node has activated itself, and that only a drain closes.
+        if denial.reason == DenialKind::Draining
+            && ledger.sites().any(|(name, health)| name == site && health.is_drained())
+            && !state.grantor.status().local_decisions.activated.is_empty()
+        {
             return;
         }
         let verdict = check_denial(ledger, site, &received.lines, received.engine_build, denial);

@@ -237,6 +237,9 @@ mod tests {
         grantor.report.pools =
             ledger.pools().keys().map(|pool| (*pool, PoolUse { in_use: 1, free: 8 })).collect();
         check(&grantor, "", false);
+        let leased_for = |ms| GrantorStatus { grant_until: Some(Moment(ms)), ..grantor.clone() };
+        check(&leased_for(6_000), "", false);
+        assert!(IsolatedNode::new(&ledger, NodeId(2), &leased_for(9_000), Moment(0)).is_none());
         (grantor.local_decisions.has_contact_lapsed, grantor.running) = (true, 1);
         check(&grantor, "vendor", false);
         (grantor.local_decisions.has_contact_lapsed, grantor.running) = (false, 0);

@@ -24,7 +24,12 @@ impl SimWorld {
         }
         self.check_records();
         self.kill_after_activation();
-        if let Command::Holder { node, step: HolderStep::Report { report, .. } } = command
+        if let Command::Holder { node, step: HolderStep::Report { epoch, report, .. } } = command
+            && self
+                .raft
+                .ledger
+                .lease(*node)
+                .is_some_and(|lease| lease.live && lease.epoch == *epoch)
             && !report.activations.is_empty()
             && let Some(episode) = report
                 .activations

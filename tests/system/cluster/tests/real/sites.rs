@@ -169,12 +169,12 @@ async fn flap_link(
     down_time: Duration,
     rounds: usize,
 ) {
-    let mut cluster = Cluster::start(settings, 3, &[(FEATURE, 60)]).await;
+    let mut cluster = Cluster::start(settings, 3, &[(FEATURE, 20)]).await;
     let leader = cluster.leader(1).await;
     let [flapping, other] = other_nodes(leader);
     let site = format!("site-{flapping}");
     let sets = vec![
-        production_set("production", None, [(FEATURE, 60)]).unwrap(),
+        production_set("production", None, [(FEATURE, 20)]).unwrap(),
         backup_set("spare", &[&site], [(FEATURE, 20)]).unwrap(),
     ];
     cluster.install_sets(sets).await;
@@ -190,6 +190,8 @@ async fn flap_link(
         }
         sleep_for(down_time).await;
         if round == 0 {
+            // Production is in full use, so this call uses the backup set, and the episode counts.
+            cluster.draw_units(other, FEATURE, 1).await;
             let status = failover_status(&mut cluster, other).await;
             assert!(status.contains(&format!("active for {site}")), "{status}");
         }
@@ -217,11 +219,11 @@ async fn flap_link(
     assert_eq!(episodes.lines().count(), 2, "one episode and its heading: {episodes}");
     engines.stop().await;
     assert_none_lost(&use_log);
-    assert_no_loss_or_over_issue(&use_log, &[(FEATURE, 80)]);
+    assert_no_loss_or_over_issue(&use_log, &[(FEATURE, 40)]);
 }
 
-/// How long the backup set may take until it grants units: the end of the dead node's lease, the
-/// activation delay, an election if the leader died, and a second of margin.
+/// How long the backup set may take until it grants units: the end of the dead node's lease, an
+/// election if the leader died, and a second of margin.
 fn activation_timeout(timings: &Timings, role: KilledRole) -> Duration {
     let election_ms = if role == KilledRole::Leader { 2 * timings.election_max_ms } else { 0 };
     let lease_ms = timings.end_lease_after_ms() + timings.heartbeat_ms;
