@@ -114,7 +114,8 @@ impl ClusterOverview {
         let granting_site_count =
             sites.iter().filter(|site| site.live_nodes > 0 && !site.drained).count();
         let at_sites = match sites.len() {
-            count if count > 1 && count == granting_site_count => format!(" at all {count} sites"),
+            2 if granting_site_count == 2 => " at both sites".to_owned(),
+            count if count > 2 && count == granting_site_count => format!(" at all {count} sites"),
             _ => String::new(),
         };
         let unavailable_features =
@@ -231,7 +232,7 @@ mod tests {
                 "except for cpa.",
             ),
             (exhaust_west_set, Grade::Bad, "except for cpa at west."),
-            (|_| {}, Grade::Good, "at all 2 sites."),
+            (|_| {}, Grade::Good, "at both sites."),
             (|status| status.sites[0].live_nodes = 0, Grade::Warn, "licenses. Site east is down."),
             (|status| status.sites[0].drained = true, Grade::Warn, "Site east is drained."),
             (

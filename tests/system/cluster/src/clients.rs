@@ -12,6 +12,7 @@ use leasehold_wire::v1;
 use leasehold_wire::v1::admin_client::AdminClient;
 use leasehold_wire::v1::cloud_client::CloudClient;
 use leasehold_wire::v1::licensing_client::LicensingClient;
+use tonic::codegen::Bytes;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint as Address, Identity};
 
 use crate::cluster::{Cluster, DEFAULT_TIMEOUT};
@@ -75,26 +76,18 @@ impl Cluster {
     pub async fn draw_units(&mut self, id: u64, feature: &str, units: u64) -> Duration {
         let mut engine = self.licensing_client(id).await;
         let started_at = Instant::now();
-        let receipt = wait_until("a draw", DRAW_TIMEOUT, async || {
-            let item = v1::CheckoutItem {
-                request_id: leasehold_client::new_request_id().ok()?.to_vec().into(),
-                lines: vec![v1::CheckoutLine { feature: feature.to_owned(), units }],
-                ..v1::CheckoutItem::default()
-            };
-            let request =
-                v1::CheckoutRequest { items: vec![item], ..v1::CheckoutRequest::default() };
-            let answers = engine.checkout(request).await.ok()?.into_inner().answers;
-            match answers.into_iter().next()?.answer? {
-                v1::checkout_answer::Answer::Granted(granted) => Some(granted.receipt),
-                v1::checkout_answer::Answer::Denied(_) => None,
-            }
-        })
-        .await;
+        let ask = async || request_units(&mut engine, feature, units).await;
+        let receipt = wait_until("a draw", DRAW_TIMEOUT, ask).await;
         let elapsed = started_at.elapsed();
         let item = v1::CheckinItem { receipt, ..v1::CheckinItem::default() };
         let request = v1::CheckinRequest { items: vec![item], ..v1::CheckinRequest::default() };
         engine.checkin(request).await.expect("an acknowledgement");
         elapsed
+    }
+
+    /// Whether node `id` grants a unit at the first attempt.
+    pub async fn grants_at_once(&mut self, id: u64, feature: &str) -> bool {
+        request_units(&mut self.licensing_client(id).await, feature, 1).await.is_some()
     }
 
     /// The configuration of an engine in `site` that knows these nodes. The engine prefers the
@@ -176,4 +169,23 @@ async fn connect(address: &str, tls: Option<ClientTlsConfig>) -> Channel {
         endpoint.connect().await.ok()
     })
     .await
+}
+
+/// Sends one checkout, and returns its receipt if it is granted.
+async fn request_units(
+    engine: &mut LicensingClient<Channel>,
+    feature: &str,
+    units: u64,
+) -> Option<Bytes> {
+    let item = v1::CheckoutItem {
+        request_id: leasehold_client::new_request_id().ok()?.to_vec().into(),
+        lines: vec![v1::CheckoutLine { feature: feature.to_owned(), units }],
+        ..v1::CheckoutItem::default()
+    };
+    let request = v1::CheckoutRequest { items: vec![item], ..v1::CheckoutRequest::default() };
+    let answers = engine.checkout(request).await.ok()?.into_inner().answers;
+    match answers.into_iter().next()?.answer? {
+        v1::checkout_answer::Answer::Granted(granted) => Some(granted.receipt),
+        v1::checkout_answer::Answer::Denied(_) => None,
+    }
 }

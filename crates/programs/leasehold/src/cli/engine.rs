@@ -7,7 +7,7 @@
 use std::io::{IsTerminal, Read, stdin};
 use std::path::PathBuf;
 use std::str::FromStr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -60,6 +60,9 @@ pub(super) struct EngineOptions {
 }
 
 pub(super) const DEFAULT_ENGINES_ADDRESS: &str = "127.0.0.1:7400";
+
+/// The pause before a node that is not ready is asked again.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 // The certificate that an engine presents, and the CA that it trusts.
 #[derive(Clone, Debug, Args)]
@@ -233,7 +236,8 @@ pub(super) async fn checkin(arguments: CheckinArguments, output: Output) -> Resu
 }
 
 /// Sends a request to one node after the other, until one gives an answer that holds for the cluster.
-/// `request` also gets the milliseconds since the first attempt.
+/// If the last one is not ready, it is asked again for as long as an SDK would: a backup set may be
+/// about to start. `request` also gets the milliseconds since the first attempt.
 async fn ask_in_turn(
     config: &ClientConfig,
     request: impl AsyncFn(&Connection, u64) -> Result<Option<EngineRequestOutcome>, CallError>,
@@ -241,21 +245,31 @@ async fn ask_in_turn(
     let mut nodes = Connection::to_all(config).map_err(anyhow::Error::from)?;
     let mut last_denial = None;
     let mut first_attempt_at = None;
-    loop {
+    let mut elapsed_ms = || elapsed_ms(*first_attempt_at.get_or_insert_with(Instant::now));
+    let (node, mut denial) = loop {
         let node = take_first_answering(&mut nodes).await?;
-        let elapsed_ms = elapsed_ms(*first_attempt_at.get_or_insert_with(Instant::now));
-        match (request(&node, elapsed_ms).await, nodes.first().map(Connection::address)) {
+        match (request(&node, elapsed_ms()).await, nodes.first().map(Connection::address)) {
             (Ok(Some(EngineRequestOutcome::Denied(denial))), Some(next))
                 if denial.is_node_specific =>
             {
                 print_notice(&format!("{}: {}; trying {next}", node.address(), denial.text));
-                last_denial = Some(EngineRequestOutcome::Denied(denial));
+                last_denial = Some((node, denial));
             }
+            (Ok(Some(EngineRequestOutcome::Denied(denial))), None) => break (node, denial),
             (Ok(answer), _) => return answer.ok_or_else(unknown_response_failure),
             (Err(error), Some(next)) => print_notice(&format!("{error}; trying {next}")),
-            (Err(error), None) => return last_denial.ok_or_else(|| request_failure(&error)),
+            (Err(error), None) => break last_denial.ok_or_else(|| request_failure(&error))?,
+        }
+    };
+    let not_ready = reason_name(Reason::NotReady);
+    while denial.reason == not_ready && elapsed_ms() < config.deadlines.checkout_ms {
+        tokio::time::sleep(RETRY_PAUSE).await;
+        match request(&node, elapsed_ms()).await.map_err(|error| request_failure(&error))? {
+            Some(EngineRequestOutcome::Denied(next)) => denial = next,
+            answer => return answer.ok_or_else(unknown_response_failure),
         }
     }
+    Ok(EngineRequestOutcome::Denied(denial))
 }
 
 pub(super) fn elapsed_ms(since: Instant) -> u64 {

@@ -7,7 +7,7 @@ use leasehold_cluster_tests::{
     Cluster, ClusterSettings, LoopDisk, run_cli, run_command, run_engine_cli, run_offline_cli,
     wait_until,
 };
-use leasehold_local_cluster::vendor::production_set;
+use leasehold_local_cluster::vendor::{backup_set, production_set};
 use leasehold_types::entitlement::LicenseSet;
 use leasehold_wire::v1::LeaseState;
 
@@ -59,6 +59,24 @@ async fn with_a_quorum_the_same_command_only_removes_the_lost_machine() {
     run_line(&mut cluster, 2, &recover).await.assert_exit(0, "The removal is done");
     let nodes = cluster.status(2).await.nodes;
     assert!(nodes.iter().all(|node| node.node_id != 3 || node.lease() == LeaseState::Removed));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_checkout_by_hand_waits_for_the_backup_set() {
+    let mut cluster = Cluster::prepare(ClusterSettings::quick());
+    cluster.set_site(1, "east");
+    cluster.set_site(2, "west");
+    let sets = vec![
+        production_set("production", Some("east"), [(FEATURE, SITE_UNITS)]).unwrap(),
+        backup_set("spare", &["east"], [(FEATURE, SITE_UNITS)]).unwrap(),
+    ];
+    cluster.form_with_sets(2, sets).await;
+    let command = "cluster two-sites --production east --disks-never-cloned";
+    run_line(&mut cluster, 1, command).await.assert_exit(0, "without a quorum");
+    wait_until_each_node_holds_a_set(&mut cluster).await;
+
+    cluster.kill_9(1);
+    run_engine_cli(&mut cluster, 2, &["checkout", FEATURE]).await.assert_exit(0, "granted");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -145,6 +163,10 @@ async fn form_two_sites(cluster: &mut Cluster) {
         let place = format!("set place {site} --autonomy unlimited --reason test");
         run_line(cluster, 1, &place).await.assert_exit(0, "--gone");
     }
+    wait_until_each_node_holds_a_set(cluster).await;
+}
+
+async fn wait_until_each_node_holds_a_set(cluster: &mut Cluster) {
     wait_until("each node holds its set", TIMEOUT, async || {
         let nodes = cluster.status(2).await.nodes;
         nodes.iter().all(|node| node.units_lent == SITE_UNITS).then_some(())
@@ -153,5 +175,5 @@ async fn form_two_sites(cluster: &mut Cluster) {
 }
 
 async fn grants(cluster: &mut Cluster) -> bool {
-    run_engine_cli(cluster, 2, &["checkout", FEATURE]).await.code == Some(0)
+    cluster.grants_at_once(2, FEATURE).await
 }
