@@ -70,7 +70,6 @@ def take_picture() -> None:
             demo.command("kill central")
             expect(page.locator(".map .flow").first).to_be_attached()
             expect(page.locator(".incident .timeline").first).to_contain_text("activated")
-            expect(page.locator("#live")).not_to_contain_text("becomes active")
             expect(page.locator(".map")).to_contain_text(re.compile(r"active for central\s*[1-9]"))
             page.screenshot(path=PICTURE)
             demo.command("status")

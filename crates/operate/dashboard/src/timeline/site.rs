@@ -1,7 +1,9 @@
 //! The timeline of an incident at a site: its entries in the event log, in few words, followed by
 //! where the site's calls run now and what the cluster does next.
 
-use leasehold_display::FailoverEvent::{NewLeader, SiteDown, SiteDrained, SiteRecovered};
+use leasehold_display::FailoverEvent::{
+    BackupActivated, NewLeader, SiteDown, SiteDrained, SiteRecovered,
+};
 use leasehold_display::{format_count, format_list};
 use leasehold_health::{CheckoutFlows, ClusterOverview, covers_site};
 use leasehold_pages::Tone;
@@ -19,10 +21,10 @@ pub(super) fn steps(overview: &ClusterOverview, site: &str, events: &[v1::Event]
         failed.iter().filter_map(|node| Some((node.last_beat_ms_ago?, &node.name))).max();
     let silent_since_ms = first_silent.map(|(ago_ms, _)| overview.unix_ms_before(ago_ms));
     let first_number = first_event_number(overview, site, &failed, events);
-    // An election precedes the first event about the node that has failed.
+    // An election and the start of a backup set precede the first event about the node that has failed.
     let is_recent = |event: &&v1::Event| {
         first_number.is_some_and(|first| event.number >= first)
-            || (NewLeader.is_kind_of(event)
+            || ((NewLeader.is_kind_of(event) || BackupActivated.is_kind_of(event))
                 && silent_since_ms.is_some_and(|ms| event.unix_ms >= ms))
     };
     let recent = events.iter().rev().filter(is_recent);
@@ -113,5 +115,19 @@ mod tests {
         let events = node_events(&log);
         let steps = steps(&cluster("a! a! b"), "a", &events);
         assert_eq!(texts(&steps), ["a-1, a-2 declared down", "b-3 became the leader"]);
+    }
+
+    #[test]
+    fn a_backup_set_starts_before_the_node_is_declared_down() {
+        let mut overview = cluster("a! b");
+        overview.status.nodes[0].last_beat_ms_ago = Some(60_000);
+        let set = overview.failover.sets.push_mut(Default::default());
+        (set.name, set.covers) = ("spare".to_owned(), vec!["a".to_owned()]);
+        let mut events = node_events(&[("set.activated", 0), ("lease.ended", 1)]);
+        (events[1].set, events[1].unix_ms) = ("spare".to_owned(), overview.unix_ms_before(58_000));
+        assert_eq!(
+            texts(&steps(&overview, "a", &events)),
+            ["Last sign of life from a-1", "Backup set spare activated", "a-1 declared down"]
+        );
     }
 }
