@@ -69,7 +69,8 @@ def take_picture() -> None:
             )
             demo.command("kill central")
             expect(page.locator(".map .flow").first).to_be_attached()
-            expect(page.locator(".incident .timeline").first).to_contain_text("activated")
+            timeline = page.locator(".incident .timeline").first
+            expect(timeline).to_contain_text(re.compile("activated.*declared down"))
             expect(page.locator(".map")).to_contain_text(re.compile(r"active for central\s*[1-9]"))
             page.screenshot(path=PICTURE)
             demo.command("status")
