@@ -32,7 +32,7 @@ use crate::calls::transitions::CallState;
 use crate::lease::catalog::CatalogCache;
 use crate::lease::granting_right::GrantingRight;
 use crate::message::{CheckoutItem, CheckoutLifetime, GrantorEffect, GrantorResponse};
-use crate::queue::referrals::{may_fit_elsewhere, referral};
+use crate::queue::referrals::{may_fit_elsewhere, referral, refers_any};
 use crate::queue::wait_queue::{Waiter, WaiterKind, total_units};
 use crate::tenants::reserved_parts::{PoolReach, PoolScope};
 
@@ -292,8 +292,7 @@ fn new_waiter(
     ticket: ResponseTicket,
 ) -> Waiter {
     // Even a no-wait request waits briefly, so that the leader can supply free units.
-    let is_referred = scope.may_refer
-        || item.lines.iter().any(|line| catalog.directory.is_referred(&line.feature));
+    let is_referred = scope.may_refer || refers_any(catalog, &item.lines);
     let wanted_ms = if is_referred { item.wait_ms.min(REFERRED_TIMEOUT_MS) } else { item.wait_ms };
     let wait_ms = wanted_ms.clamp(NO_WAIT_TIMEOUT_MS, WAIT_MS_MAX).min(max_wait_ms(catalog));
     Waiter {
@@ -304,6 +303,7 @@ fn new_waiter(
         waiting_since: now.steady,
         deadline: now.steady + wait_ms,
         is_no_wait: item.wait_ms == 0 || is_referred,
+        is_referred,
         // The leader has not been told of this request yet.
         reported_in: None,
     }

@@ -128,6 +128,7 @@ impl Grantor {
                 // The entry never times out, because each move has its own deadline.
                 deadline: Moment(u64::MAX),
                 is_no_wait: false,
+                is_referred: false,
                 reported_in: None,
             });
             return;

@@ -65,19 +65,18 @@ impl Grantor {
 
     /// Denies no-wait requests if it is certain that no units are available for them now.
     pub(crate) fn deny_no_wait_requests(&mut self, now: Now) {
-        let is_answered = |id: &&WaiterId| {
-            self.queue
-                .get(**id)
-                .is_some_and(|waiter| self.pools.operations.is_answered(waiter.reported_in))
-        };
         let mut denials: Vec<(WaiterId, Denial)> = Vec::new();
         for demand in self.queue.demands().filter(|demand| !demand.no_wait.is_empty()) {
             let denial = self.definite_denial(&demand.key.lines, demand.key.scope);
             let Some(denial) = denial else { continue };
-            let denial = self.refer_or_deny(demand.key.scope, denial);
             // The denial applies only to requests that the allocator has already answered.
-            let answered = demand.no_wait.iter().filter(is_answered);
-            denials.extend(answered.map(|id| (*id, denial.clone())));
+            for id in demand.no_wait {
+                if let Some(waiter) = self.queue.get(*id)
+                    && self.pools.operations.is_answered(waiter.reported_in)
+                {
+                    denials.push((*id, self.refer_or_deny(waiter, denial.clone())));
+                }
+            }
         }
         for (id, denial) in denials {
             self.deny_waiter(now, id, denial);
@@ -129,7 +128,7 @@ impl Grantor {
                 Some(_) | None if was_answered => self.timeout_denial(now, &waiter),
                 Some(_) | None => self.lease.unanswered_reason(&self.catalog, now).into(),
             };
-            let denial = self.refer_or_deny(waiter.scope, denial);
+            let denial = self.refer_or_deny(&waiter, denial);
             self.deny_removed_waiter(now, waiter, denial);
         }
     }

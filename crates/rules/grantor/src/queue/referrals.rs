@@ -6,13 +6,13 @@
 
 use leasehold_ledger::id::RequestId;
 use leasehold_ledger::time::Moment;
-use leasehold_messages::{Denial, DenialKind};
+use leasehold_messages::{Denial, DenialKind, FeatureUnits};
 
 use crate::Grantor;
 use crate::expiring_set::ExpiringSet;
 use crate::lease::catalog::CatalogCache;
 use crate::message::CheckoutItem;
-use crate::tenants::reserved_parts::PoolScope;
+use crate::queue::wait_queue::Waiter;
 
 /// Enough for an engine to ask this site's other nodes, and then the other site.
 const RETRY_AFTER_MS: u64 = 1_000;
@@ -25,9 +25,15 @@ pub(crate) struct Referrals(ExpiringSet<RequestId>);
 
 impl Grantor {
     /// The denial of a waiting request, or its referral.
-    pub(crate) fn refer_or_deny(&self, scope: PoolScope, denial: Denial) -> Denial {
-        if scope.may_refer && denial.reason == DenialKind::Exhausted {
-            return referral();
+    pub(crate) fn refer_or_deny(&self, waiter: &Waiter, denial: Denial) -> Denial {
+        if denial.reason == DenialKind::Exhausted {
+            if waiter.scope.may_refer {
+                return referral();
+            }
+            // The other site has stopped serving meanwhile. The next attempt gets its whole wait.
+            if waiter.is_referred && !refers_any(&self.catalog, &waiter.lines) {
+                return DenialKind::NotReady.into();
+            }
         }
         self.soften_allocation_denial(denial)
     }
@@ -35,6 +41,10 @@ impl Grantor {
 
 pub(crate) fn referral() -> Denial {
     Denial { retry_after_ms: RETRY_AFTER_MS, ..DenialKind::NotReady.into() }
+}
+
+pub(crate) fn refers_any(catalog: &CatalogCache, lines: &[FeatureUnits]) -> bool {
+    lines.iter().any(|line| catalog.directory.is_referred(&line.feature))
 }
 
 /// Whether a request that is too large for this site's pools may fit into those of another.

@@ -70,6 +70,8 @@ pub(crate) struct Waiter {
     /// The engine does not want to wait for units in use. The request is denied as soon as the
     /// leader reports that no unit is free anywhere.
     pub is_no_wait: bool,
+    /// The wait was cut short, so that the engine can try another site in time.
+    pub is_referred: bool,
     /// The sequence number of the message that reported this request to the allocator, the part of
     /// the leader that supplies more units. `None`: not reported yet.
     pub reported_in: Option<u64>,

@@ -6,7 +6,10 @@
 //! requests that have waited longest. An *engine* is a client program. Each test drives the grantor
 //! of node 1 through [`GrantorFixture`], with a real ledger and a manual clock.
 
+use leasehold_ledger::command::Command;
+use leasehold_ledger::id::{PoolId, SetName};
 use leasehold_ledger::testing::fixture::*;
+use leasehold_ledger::{HomeSetting, Placement, UNLIMITED_AUTONOMY_MS};
 use leasehold_messages::{DenialKind, ResponseTicket};
 use leasehold_types::entitlement::LicenseSet;
 
@@ -105,6 +108,36 @@ fn a_large_request_is_served_in_a_priority_window_despite_many_small_ones() {
         fixture.advance(50);
     }
     panic!("not served in two priority windows: {:?}", fixture.answer(large));
+}
+
+/// The request's wait was cut short, because another site's backup set could serve it.
+#[test]
+fn a_request_may_come_again_if_the_backup_set_stands_down_while_it_waits() {
+    let spare = backup_for("east", production_set("spare", &[("cpa", 3)]));
+    let mut fixture = GrantorFixture::with_lease(vec![production_set("all", &[("cpa", 1)]), spare]);
+    fixture.expect_granted(1, &[("cpa", 1)]);
+    let set: SetName = "spare".parse().unwrap();
+    let placement = Placement {
+        home: Some(HomeSetting::At("west".parse().unwrap())),
+        autonomy_ms: Some(UNLIMITED_AUTONOMY_MS),
+        ..Placement::default()
+    };
+    let ledger = &mut fixture.replica.ledger;
+    apply_ok(ledger, &Command::Place { set: set.clone(), after: 0, placement });
+    apply_ok(ledger, &Command::Activate { set: set.clone(), for_ms: None, is_drill: false });
+    fixture.draw_at(2, PoolId(1), 3);
+    fixture.deliver_catalog();
+    fixture.advance(AFTER_HEARTBEAT_MS);
+
+    fixture.is_connected = false;
+    let ticket = fixture.submit(with_wait(5_000, checkout_item(2, &[("cpa", 1)])));
+    fixture.advance(100);
+    apply_ok(&mut fixture.replica.ledger, &Command::StandDown { set });
+    fixture.deliver_catalog();
+    fixture.is_connected = true;
+    fixture.deliver_operation(&fixture.unanswered_operation());
+    fixture.advance(500);
+    assert_eq!(fixture.expect_denial(ticket).reason, DenialKind::NotReady);
 }
 
 /// A receipt (the proof of a checkout) can name at most eight pools. So nine units from twelve sets
