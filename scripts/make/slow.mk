@@ -76,9 +76,10 @@ kubernetes: $(INSTALLED_PROGRAMS) ## The image and the chart on a real Kubernete
 machines: $(INSTALLED_PROGRAMS) ## Install, upgrade under load and remove the packages on machines with systemd, as root (PROGRAMS=DIR)
 	$(STAGE) "machines" tests/system/install/machines/run
 
-run: programs ## `leasehold run` in a terminal, a pipeline, a systemd unit and a container, beside the same scenes without it; as root
+run: programs ## `leasehold run` in a terminal, a pipeline, a systemd unit and a container, and each stop of each kind of job; as root
 	$(STAGE) "tools" scripts/setup run
 	$(STAGE) "scenes" tests/system/scripts/licensed-command
+	$(STAGE) "each stop of each kind of job" tests/system/scripts/stopped-jobs
 
 restored-vendor: test-programs ## Restore a License Node from last week's backup, while 100 clusters have newer data
 	$(STAGE) "a vendor is restored" $(SLOW_TESTS) --test real restored_vendor::

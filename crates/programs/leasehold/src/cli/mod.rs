@@ -226,6 +226,9 @@ pub fn main() -> ExitCode {
 }
 
 fn run(arguments: CliArguments) -> Result<ExitCode, Failure> {
+    if matches!(arguments.command, CliCommand::Run(_)) && !run::is_supervisor() {
+        return Ok(run::launch()?);
+    }
     let runtime =
         leasehold_transport::build_runtime().context("the async runtime can't be started")?;
     let result = runtime.block_on(Box::pin(run_command(arguments)));

@@ -2,9 +2,10 @@
 
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::net::TcpListener;
+use std::os::unix::process::CommandExt;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use crate::development::{DevelopmentNode, json_of};
 use crate::{PROGRAM, assert_refused, program, run};
@@ -60,10 +61,10 @@ fn lines_of_work_are_billed_and_each_mistake_is_named() {
     assert_billed(&node, 321);
 }
 
-/// A shell within the shell stands for the engine. At SIGTERM, it reports work, and waits for its input to end.
-const ENGINE_IN_A_SHELL: &str = r#"sh -c '
+/// At SIGTERM, it waits for its input to end, and reports work.
+const ENGINE: &str = r#"
     stop() { echo stopping; cat; echo cpa cpa_results=5 > "$LEASEHOLD_WORK"; exit; }
-    trap stop TERM; sleep 600 & echo started; wait'; true"#;
+    trap stop TERM; sleep 600 & echo started; wait"#;
 
 fn start_with_output(command: &mut Command) -> (Child, Lines<BufReader<ChildStdout>>) {
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
@@ -77,51 +78,96 @@ fn assert_billed(node: &DevelopmentNode, cpa_results: u64) {
     assert!(String::from_utf8_lossy(&totals.stdout).contains(&expected), "{totals:?}");
 }
 
-fn assert_job_ends_before_its_unit_is_free(stop: impl Fn(&DevelopmentNode, &Child)) {
+fn assert_job_ends_before_its_unit_is_free(
+    script: &str,
+    stop: impl Fn(&DevelopmentNode, Pid),
+    code: Option<i32>,
+) {
     let folder = tempfile::tempdir().unwrap();
     let node = DevelopmentNode::start(folder.path(), &["--features", "cpa=1"]);
-    let (mut holder, mut lines) = start_with_output(&mut licensed(&node, &[], ENGINE_IN_A_SHELL));
+    let mut command = licensed(&node, &[], script);
+    let (mut holder, mut lines) = start_with_output(command.env("ENGINE", ENGINE).process_group(0));
     assert_eq!(lines.next().unwrap().unwrap(), "started");
-    stop(&node, &holder);
+    stop(&node, Pid::from_child(&holder));
     assert_eq!(lines.next().unwrap().unwrap(), "stopping");
     assert_eq!(licensed(&node, &[], "true").status().unwrap().code(), Some(75));
-    assert_eq!(holder.wait().unwrap().code(), Some(143));
-    // The output ends only when `sleep` has ended, too.
+    assert_eq!(holder.wait().unwrap().code(), code);
+    // The output ends only when `sleep` and the supervisor have ended, too.
     assert!(lines.next().is_none());
     assert!(licensed(&node, &[], "true").status().unwrap().success());
     assert_billed(&node, 5);
 }
 
+fn evict(node: &DevelopmentNode) {
+    json_of(&["evict", "--feature=cpa", "--reason=test", "--admin", node.address("admin")]);
+}
+
+const IN_A_SHELL: &str = r#"sh -c "$ENGINE"; true"#;
+/// As under `su -c`.
+const IN_ANOTHER_SESSION: &str = r#"setsid sh -c "$ENGINE"; true"#;
+
 #[test]
 fn a_stopped_job_ends_whole_before_its_unit_is_free() {
-    assert_job_ends_before_its_unit_is_free(|_, holder| {
-        kill_process(Pid::from_child(holder), Signal::TERM).unwrap();
-    });
+    for script in [IN_A_SHELL, IN_ANOTHER_SESSION] {
+        let stop = |_: &_, holder| kill_process(holder, Signal::TERM).unwrap();
+        assert_job_ends_before_its_unit_is_free(script, stop, Some(143));
+    }
 }
 
 #[test]
 fn an_evicted_job_ends_whole_before_its_unit_is_free() {
-    assert_job_ends_before_its_unit_is_free(|node, _| {
-        json_of(&["evict", "--feature=cpa", "--reason=test", "--admin", node.address("admin")]);
-    });
+    assert_job_ends_before_its_unit_is_free(IN_A_SHELL, |node, _| evict(node), Some(143));
 }
 
 #[test]
-fn a_daemon_holds_up_no_stop_and_a_background_process_no_normal_end() {
+fn the_job_of_a_killed_process_group_ends_whole_before_its_unit_is_free() {
+    let kill = |_: &_, holder| kill_process_group(holder, Signal::KILL).unwrap();
+    assert_job_ends_before_its_unit_is_free(IN_ANOTHER_SESSION, kill, None);
+}
+
+#[test]
+fn the_job_is_killed_if_its_supervisor_is() {
     let folder = tempfile::tempdir().unwrap();
     let node = DevelopmentNode::start(folder.path(), &["--features", "cpa=1"]);
-    let daemon = "exec 3<&0; setsid sh -c 'echo started; exec cat' <&3 & wait";
-    let background = "exec 3<&0; cat <&3 & echo started";
-    for (script, code) in [(daemon, 143), (background, 0)] {
-        let (mut holder, mut lines) = start_with_output(&mut licensed(&node, &[], script));
-        assert_eq!(lines.next().unwrap().unwrap(), "started");
-        if script == daemon {
-            kill_process(Pid::from_child(&holder), Signal::TERM).unwrap();
-        }
+    let script = "setsid sh -c 'sleep 600; true' & kill -KILL $PPID; sleep 600";
+    // The output ends only when all of them have ended.
+    let output = licensed(&node, &[], script).output().unwrap();
+    assert_eq!(output.status.code(), Some(137), "{output:?}");
+}
+
+#[test]
+#[ignore = "waits until a license expires: make system-test"]
+fn a_job_that_ignores_its_eviction_is_killed_before_its_unit_is_free() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = DevelopmentNode::start(folder.path(), &["--features", "cpa=1"]);
+    let script = "trap '' TERM; setsid sh -c 'echo $$; exec sleep 100'; true";
+    let (holder, mut lines) = start_with_output(&mut licensed(&node, &[], script));
+    let engine = lines.next().unwrap().unwrap();
+    evict(&node);
+    let mut successor = licensed(&node, &["--wait-ms=90000"], &format!("[ ! -e /proc/{engine} ]"));
+    assert!(successor.status().unwrap().success());
+    assert_eq!(exit_code(holder), Some(137));
+}
+
+#[test]
+fn a_background_process_keeps_the_license_and_a_daemon_does_not() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = DevelopmentNode::start(folder.path(), &["--features", "cpa=1"]);
+    for (script, notice) in [("cat", "is held for cat"), ("setsid cat", "without a license: cat")] {
+        let mut command = licensed(&node, &[], &format!("exec 3<&0; {script} <&3 &"));
+        let (mut holder, mut lines) = start_with_output(command.stderr(Stdio::piped()));
+        let printed = BufReader::new(holder.stderr.as_mut().unwrap()).lines().next();
+        assert!(printed.unwrap().unwrap().contains(notice));
         let mut input = holder.stdin.take().unwrap();
-        assert_eq!(holder.wait().unwrap().code(), Some(code));
+        if script == "cat" {
+            assert_eq!(licensed(&node, &[], "true").status().unwrap().code(), Some(75));
+        } else {
+            assert!(holder.wait().unwrap().success());
+        }
         writeln!(input, "still here").unwrap();
         assert_eq!(lines.next().unwrap().unwrap(), "still here");
+        drop(input);
+        assert!(holder.wait().unwrap().success());
     }
 }
 

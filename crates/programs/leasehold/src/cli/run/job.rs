@@ -1,41 +1,55 @@
-//! The job of `leasehold run`: its command, and the processes that the command starts.
+//! The job of `leasehold run`: its command, and all processes that descend from it.
 //!
-//! The job stays in our process group, so that pipelines and the terminal work as they do without us. A
-//! signal to the group would hit those, too. So only the command gets it, and this process is a
-//! subreaper (`PR_SET_CHILD_SUBREAPER`): a process whose parent ends becomes our child, an *orphan*.
-//! After a stop, each orphan gets the signal in turn, and the job has ended when none is left.
+//! The job stays in the launcher's process group, so that pipelines and the terminal work as they do
+//! without us. A signal to the group would hit those, too. So only the command gets it, and the supervisor
+//! is a subreaper (`PR_SET_CHILD_SUBREAPER`): a process whose parent ends becomes its child, an *orphan*.
+//!
+//! * After a stop, each orphan gets the signal in turn, and the job has ended when none is left.
+//! * If the command ends by itself, the job lasts while an orphan is in its session. An orphan in another
+//!   session is a *daemon*, such as `ssh-agent`, which would hold the license for ever.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Command, ExitStatus};
+use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
-use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, wait};
+use rustix::process::{Pid, RawPid, Signal, getpid, kill_process, setsid};
 
 use super::processes;
-use super::signals::{FORWARDED, ReceivedSignal, STOPS};
+use super::signals::{PIPE_VARIABLE, ReceivedSignal, STOPS};
+use crate::cli::print::print_notice;
+
+/// How long the orphans of a command that has ended without a stop are left alone. A Ctrl-C may still be on
+/// its way from the launcher, and a new daemon may not have left the session yet.
+const SETTLING_TIME: Duration = Duration::from_millis(200);
+/// How long orphans may outlast the command before they are named.
+const SLOW_END: Duration = Duration::from_secs(2);
 
 pub(super) struct Job {
     command: Pid,
-    /// `None` while the command runs.
-    status: Option<ExitStatus>,
+    /// Those of the launcher.
+    group: Option<RawPid>,
+    session: Option<RawPid>,
+    /// The command's status, and when it ended.
+    end: Option<(ExitStatus, Instant)>,
     /// The last request to stop.
     stop: Option<ReceivedSignal>,
-    /// The orphans that have got that request.
-    stopped_orphans: HashSet<Pid>,
-    /// Children from before an `exec` of this program, such as the `tee` of a script's log.
-    strangers: HashSet<Pid>,
+    /// The orphans that hold up the job's end. After a request to stop, each has got it.
+    awaited_orphans: Vec<Pid>,
+    has_named_orphans: bool,
 }
 
 impl Job {
     pub(super) fn start(program: &OsStr, words: &[OsString], work: &Path) -> io::Result<Self> {
-        // Some emulators refuse this. The command can run all the same.
-        let _ = set_child_subreaper(Some(getpid()));
-        let strangers = processes::children().into_iter().collect();
-        let spawn = |command: &mut Command| command.args(words).env("LEASEHOLD_WORK", work).spawn();
+        processes::become_subreaper();
+        let (group, session) = (processes::group(getpid()), processes::session(getpid()));
+        let spawn = |command: &mut Command| {
+            command.args(words).env("LEASEHOLD_WORK", work).env_remove(PIPE_VARIABLE).spawn()
+        };
         let child = match spawn(&mut Command::new(program)) {
             // A script without `#!`, which `execvp` would give to the shell.
             Err(error) if Errno::from_io_error(&error) == Some(Errno::NOEXEC) => {
@@ -44,85 +58,99 @@ impl Job {
             }
             result => result,
         }?;
-        let command = Pid::from_child(&child);
-        Ok(Self { command, status: None, stop: None, stopped_orphans: HashSet::new(), strangers })
+        // From here on, the supervisor survives a SIGKILL to the group, as `timeout` sends it. This fails
+        // only for a group's leader.
+        let _ = setsid();
+        Ok(Self {
+            command: Pid::from_child(&child),
+            group,
+            session,
+            end: None,
+            stop: None,
+            awaited_orphans: Vec::new(),
+            has_named_orphans: false,
+        })
     }
 
     pub(super) fn forward(&mut self, received: ReceivedSignal) {
         if STOPS.contains(&received.signal) {
             self.stop = Some(received);
-            self.stopped_orphans.clear();
+            self.awaited_orphans.clear();
         }
-        // A terminal signals the whole group, and many programs abort at a second Ctrl-C.
-        if self.status.is_none() && !received.is_from_terminal {
-            // This fails if the command has become another user. It is awaited anyway.
-            let _ = kill_process(self.command, received.signal);
+        if self.end.is_none() {
+            self.signal(self.command, received);
+        }
+    }
+
+    /// Kills the command and the orphans. That makes new orphans, so call it until the job has ended.
+    pub(super) fn kill(&self) {
+        for child in processes::children() {
+            self.signal(child, Signal::KILL.into());
         }
     }
 
     /// Reaps the children that have ended, and stops new orphans. Returns the command's status if the job
     /// has ended.
     pub(super) fn poll(&mut self) -> Option<ExitStatus> {
-        self.reap();
-        let status = self.status?;
-        let Some(stop) = self.stop() else { return Some(status) };
-        let orphans = self.orphans();
-        for &orphan in &orphans {
-            if self.stopped_orphans.insert(orphan) {
-                stop_orphan(orphan, stop);
+        if let Some(status) = processes::reap(self.command) {
+            self.end.get_or_insert((status, Instant::now()));
+        }
+        let (status, ended_at) = self.end?;
+        if !processes::has_children() {
+            return Some(status);
+        }
+        // The kernel may give their numbers to other processes now.
+        self.awaited_orphans.retain(|orphan| processes::is_child(*orphan));
+        // The command may also have got a signal directly, or have no handler for SIGHUP.
+        let fatal_signal = status.signal().and_then(ReceivedSignal::from_number);
+        match (self.stop, fatal_signal) {
+            (None, _) if ended_at.elapsed() < SETTLING_TIME => {}
+            (Some(stop), _) | (None, Some(stop)) => self.stop_new_orphans(stop),
+            (None, None) if self.has_orphan_in_session() => {}
+            (None, None) => {
+                print_notice(&format!(
+                    "the command has ended; these daemons keep running without a license: {}",
+                    processes::describe(&processes::children())
+                ));
+                return Some(status);
             }
         }
-        orphans.is_empty().then_some(status)
-    }
-
-    /// The orphans that outlast a stop so far.
-    pub(super) fn awaited_orphans(&self) -> impl Iterator<Item = Pid> {
-        self.stopped_orphans.iter().copied()
-    }
-
-    pub(super) fn was_interrupted_at_terminal(&self) -> bool {
-        self.fatal_signal() == Some(Signal::INT)
-            && self.stop().is_some_and(ReceivedSignal::is_ctrl_c)
-    }
-
-    /// The command may also have got a signal directly, or have no handler for SIGHUP.
-    fn stop(&self) -> Option<ReceivedSignal> {
-        self.stop.or_else(|| self.fatal_signal().map(ReceivedSignal::now))
-    }
-
-    fn fatal_signal(&self) -> Option<Signal> {
-        let number = self.status?.signal()?;
-        FORWARDED.into_iter().find(|signal| signal.as_raw() == number)
-    }
-
-    fn reap(&mut self) {
-        while let Ok(Some((child, status))) = wait(WaitOptions::NOHANG) {
-            // The kernel may give the number to another process now.
-            self.stopped_orphans.remove(&child);
-            self.strangers.remove(&child);
-            if child == self.command && self.status.is_none() {
-                self.status = Some(ExitStatus::from_raw(status.as_raw()));
-            }
+        if ended_at.elapsed() >= SLOW_END && !std::mem::replace(&mut self.has_named_orphans, true) {
+            let orphans = processes::describe(&self.awaited_orphans);
+            print_notice(&format!("the command has ended; the license is held for {orphans}"));
         }
+        None
     }
 
-    /// A daemon has left the job with `setsid`. If the command itself has called that, its session
-    /// belongs to the job.
-    fn orphans(&self) -> Vec<Pid> {
-        let sessions = [processes::session(getpid()), Some(self.command.as_raw_pid())];
-        let mut children = processes::children();
-        children.retain(|child| {
-            !self.strangers.contains(child) && sessions.contains(&processes::session(*child))
-        });
-        children
+    fn stop_new_orphans(&mut self, stop: ReceivedSignal) {
+        let orphans = processes::children();
+        let stopped: BTreeSet<RawPid> =
+            self.awaited_orphans.iter().map(|orphan| orphan.as_raw_pid()).collect();
+        for &orphan in orphans.iter().filter(|orphan| !stopped.contains(&orphan.as_raw_pid())) {
+            // Shells make their background commands ignore SIGINT and SIGQUIT.
+            let is_ignored = processes::ignores(orphan, stop.signal);
+            self.signal(orphan, if is_ignored { Signal::TERM.into() } else { stop });
+        }
+        self.awaited_orphans = orphans;
     }
-}
 
-fn stop_orphan(orphan: Pid, stop: ReceivedSignal) {
-    // Shells make their background commands ignore SIGINT and SIGQUIT.
-    if processes::ignores(orphan, stop.signal) {
-        let _ = kill_process(orphan, Signal::TERM);
-    } else if !stop.is_from_terminal {
-        let _ = kill_process(orphan, stop.signal);
+    /// An engine may run for months, so `/proc` is searched only when the known orphans are gone.
+    fn has_orphan_in_session(&mut self) -> bool {
+        // If the command itself has called `setsid`, its session belongs to the job.
+        let sessions = [self.session, Some(self.command.as_raw_pid())];
+        let is_in_session = |orphan: &Pid| sessions.contains(&processes::session(*orphan));
+        if !self.awaited_orphans.iter().any(is_in_session) {
+            self.awaited_orphans =
+                processes::children().into_iter().filter(is_in_session).collect();
+        }
+        !self.awaited_orphans.is_empty()
+    }
+
+    /// A process gets no signal that it has had from the terminal, because many abort at a second Ctrl-C.
+    fn signal(&self, process: Pid, received: ReceivedSignal) {
+        if !(received.is_from_terminal && processes::group(process) == self.group) {
+            // This fails if the process has become another user. It is awaited anyway.
+            let _ = kill_process(process, received.signal);
+        }
     }
 }

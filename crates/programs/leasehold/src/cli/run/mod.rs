@@ -1,6 +1,9 @@
 //! `leasehold run`: holds a license for a program that has no SDK, for as long as that program runs.
+//!
+//! This file is the supervisor, which [`launcher`] starts.
 
 mod job;
+mod launcher;
 mod processes;
 mod signals;
 mod site;
@@ -15,7 +18,9 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use clap::Args;
 use job::Job;
+pub(super) use launcher::launch;
 use leasehold_client::{CheckError, CheckoutError, CheckoutOptions, Client, Guard};
+use leasehold_clock::Clock;
 use leasehold_display::reason_name;
 use leasehold_types::names::SiteName;
 use rustix::process::Signal;
@@ -45,8 +50,8 @@ The command reports its work with lines such as `asr.tier1 recognitions=3`, whic
 that LEASEHOLD_WORK names. The other counters are `syntheses` and `cpa_results`.
 
 If the license lapses, the command keeps running, and gets a new one as soon as possible. If the license \
-is evicted, the command gets SIGTERM. After an eviction or a stop, the processes that it leaves behind \
-get the signal, too, and the license is checked in when they have ended.
+is evicted, the command gets SIGTERM, and SIGKILL 1 s before the license expires. An eviction or a stop \
+also ends each process that the command has started, and the license is checked in after the last one.
 
 The exit code is the command's own, or 75 if the license is denied.";
 
@@ -61,15 +66,16 @@ const LICENSE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause between two attempts of a long wait.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// How long orphans may take to stop before they are named.
-const SLOW_STOP: Duration = Duration::from_secs(2);
+/// How long before its license expires an evicted job is killed. A check comes four times in it.
+const KILL_MARGIN_MS: u64 = 1_000;
 /// How long a check-in is awaited if there is nothing to bill. It outlasts one silent node.
 const CHECKIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How a run has ended.
 struct Outcome {
     code: ExitCode,
-    is_ctrl_c: bool,
+    /// SIGINT has ended the command, or the wait for its license.
+    is_interrupted: bool,
     /// There is work to report, or time without a license.
     has_usage: bool,
 }
@@ -79,9 +85,43 @@ enum LicenseState {
     Valid,
     Lapsed,
     Evicted,
+    /// Evicted, and about to expire.
+    Expiring,
+}
+
+/// Follows a license while its job runs.
+struct LicenseWatch<'a> {
+    license: &'a Guard,
+    state: LicenseState,
+    /// An eviction erases the guard's deadline.
+    valid_until_ms: u64,
+    has_lapsed: bool,
+}
+
+pub(super) fn is_supervisor() -> bool {
+    signals::launcher_pipe().is_some()
 }
 
 pub(super) async fn run(mut arguments: RunArguments) -> Result<ExitCode, Failure> {
+    processes::name_as_supervisor();
+    let mut signals = Signals::listen().context("signals can't be received")?;
+    let outcome = tokio::select! {
+        received = signals.next() => Outcome::stopped_by(received),
+        client = connect(&mut arguments) => {
+            let client = client?;
+            let outcome = run_licensed(&client, &arguments, &mut signals).await?;
+            check_in(&client, outcome.has_usage, &mut signals).await;
+            outcome
+        }
+    };
+    if outcome.is_interrupted {
+        signals::end_by_interrupt();
+    }
+    Ok(outcome.code)
+}
+
+/// The search for a node of the own site uses up some of the wait.
+async fn connect(arguments: &mut RunArguments) -> Result<Client, Failure> {
     let mut config = arguments.checkout.connection.client_config().await?;
     if let Some(site) = &arguments.site {
         config.site = site.to_string();
@@ -96,14 +136,7 @@ pub(super) async fn run(mut arguments: RunArguments) -> Result<ExitCode, Failure
         }
         *wait_ms = wait_ms.saturating_sub(elapsed_ms(started_at));
     }
-    let client = Client::connect(&config).map_err(anyhow::Error::from)?;
-    let mut signals = Signals::listen().context("signals can't be received")?;
-    let outcome = run_licensed(&client, &arguments, &mut signals).await?;
-    check_in(&client, outcome.has_usage, &mut signals).await;
-    if outcome.is_ctrl_c {
-        signals::end_by_interrupt();
-    }
-    Ok(outcome.code)
+    Ok(Client::connect(&config).map_err(anyhow::Error::from)?)
 }
 
 async fn run_licensed(
@@ -117,10 +150,7 @@ async fn run_licensed(
     let mut child_ends = unix::signal(SignalKind::child()).context("signals can't be received")?;
     let checked_out = tokio::select! {
         result = check_out(client, &arguments.checkout) => result,
-        received = signals.next() => {
-            let code = exit_code(ExitStatus::from_raw(received.signal.as_raw()));
-            return Ok(Outcome { code, is_ctrl_c: received.is_ctrl_c(), has_usage: false });
-        }
+        received = signals.next() => return Ok(Outcome::stopped_by(received)),
     };
     let license = match checked_out {
         Ok(license) => license,
@@ -142,11 +172,7 @@ async fn run_licensed(
     let (status, has_lapsed) =
         supervise(&mut job, &license, &mut work, signals, &mut child_ends).await;
     let has_work = work.report_rest(&license);
-    Ok(Outcome {
-        code: exit_code(status),
-        is_ctrl_c: job.was_interrupted_at_terminal(),
-        has_usage: has_work || has_lapsed,
-    })
+    Ok(Outcome { has_usage: has_work || has_lapsed, ..Outcome::of(status) })
 }
 
 /// Waits until a node has the check-in and the usage.
@@ -203,9 +229,7 @@ async fn supervise(
 ) -> (ExitStatus, bool) {
     // No signal tells of a new orphan whose parent was not our child, so these checks also find those.
     let mut checks = tokio::time::interval(LICENSE_CHECK_INTERVAL);
-    let mut known_state = LicenseState::Valid;
-    let mut has_lapsed = false;
-    let mut slow_stop = SlowStop::default();
+    let mut watch = LicenseWatch::new(license);
     loop {
         tokio::select! {
             biased;
@@ -214,58 +238,61 @@ async fn supervise(
             _ = checks.tick() => {}
             Ok(()) = work.report_next(license) => continue,
         }
-        let state = LicenseState::of(license);
-        has_lapsed |= state != LicenseState::Valid;
+        let change = watch.poll();
         if let Some(status) = job.poll() {
-            return (status, has_lapsed);
+            return (status, watch.has_lapsed);
         }
-        slow_stop.report(job);
-        if std::mem::replace(&mut known_state, state) != state {
+        if let Some(state) = change {
             print_notice(state.notice());
-            if state == LicenseState::Evicted {
-                job.forward(ReceivedSignal::now(Signal::TERM));
-            }
         }
-    }
-}
-
-/// Names the orphans once, if they hold up a stop.
-#[derive(Default)]
-struct SlowStop {
-    since: Option<Instant>,
-    is_reported: bool,
-}
-
-impl SlowStop {
-    fn report(&mut self, job: &Job) {
-        if self.is_reported || job.awaited_orphans().next().is_none() {
-            return;
-        }
-        if self.since.get_or_insert_with(Instant::now).elapsed() >= SLOW_STOP {
-            self.is_reported = true;
-            let orphans: Vec<String> = job.awaited_orphans().map(processes::describe).collect();
-            print_notice(&format!("the command has ended; waiting for {}", orphans.join(", ")));
+        match watch.state {
+            LicenseState::Evicted if change.is_some() => job.forward(Signal::TERM.into()),
+            LicenseState::Expiring => job.kill(),
+            LicenseState::Valid | LicenseState::Lapsed | LicenseState::Evicted => {}
         }
     }
 }
 
 impl Outcome {
+    fn of(status: ExitStatus) -> Self {
+        let is_interrupted = status.signal() == Some(Signal::INT.as_raw());
+        Self { code: exit_code(status), is_interrupted, has_usage: false }
+    }
+
+    fn stopped_by(received: ReceivedSignal) -> Self {
+        Self::of(ExitStatus::from_raw(received.signal.as_raw()))
+    }
+
     fn not_started(code: u8) -> Self {
-        Self { code: code.into(), is_ctrl_c: false, has_usage: false }
+        Self { code: code.into(), is_interrupted: false, has_usage: false }
+    }
+}
+
+impl<'a> LicenseWatch<'a> {
+    fn new(license: &'a Guard) -> Self {
+        let valid_until_ms = license.deadline_ms().unwrap_or(0);
+        Self { license, state: LicenseState::Valid, valid_until_ms, has_lapsed: false }
+    }
+
+    /// Returns the state if it has changed.
+    fn poll(&mut self) -> Option<LicenseState> {
+        let state = if let Some(deadline_ms) = self.license.deadline_ms() {
+            self.valid_until_ms = deadline_ms;
+            LicenseState::Valid
+        } else if !self.license.is_evicted() {
+            self.valid_until_ms = 0;
+            LicenseState::Lapsed
+        } else if Clock::Steady.now() + KILL_MARGIN_MS < self.valid_until_ms {
+            LicenseState::Evicted
+        } else {
+            LicenseState::Expiring
+        };
+        self.has_lapsed |= state != LicenseState::Valid;
+        (std::mem::replace(&mut self.state, state) != state).then_some(state)
     }
 }
 
 impl LicenseState {
-    fn of(license: &Guard) -> Self {
-        if license.is_valid() {
-            Self::Valid
-        } else if license.is_evicted() {
-            Self::Evicted
-        } else {
-            Self::Lapsed
-        }
-    }
-
     fn notice(self) -> &'static str {
         match self {
             Self::Valid => "the command has a license again",
@@ -273,6 +300,7 @@ impl LicenseState {
                 "the license has lapsed: the command keeps running, and that time is reported"
             }
             Self::Evicted => "the license was evicted: the command gets SIGTERM",
+            Self::Expiring => "the evicted license expires: the job gets SIGKILL",
         }
     }
 }

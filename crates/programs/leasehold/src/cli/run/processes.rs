@@ -1,36 +1,85 @@
-//! What `/proc` tells about processes. Without it, they have no children and ignore no signal.
+//! This process's children, and what `/proc` tells about them.
 
-use rustix::process::{Pid, RawPid, Signal, WaitId, WaitIdOptions, waitid};
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
+
+use rustix::process::{
+    Pid, RawPid, Signal, WaitId, WaitIdOptions, WaitOptions, getpid, set_child_subreaper, wait,
+    waitid,
+};
+
+/// It lacks `leasehold`, so that `pkill leasehold` reaches only the launcher. The kernel keeps 15 bytes.
+pub(super) const SUPERVISOR_NAME: &str = "license-holder";
+
+pub(super) fn name_as_supervisor() {
+    let _ = std::fs::write("/proc/self/comm", SUPERVISOR_NAME);
+}
+
+pub(super) fn become_subreaper() {
+    // Some emulators refuse this. The command can run all the same.
+    let _ = set_child_subreaper(Some(getpid()));
+}
+
+/// Reaps all children that have ended. Returns the status of `wanted`, if it is among them.
+pub(super) fn reap(wanted: Pid) -> Option<ExitStatus> {
+    let mut wanted_status = None;
+    while let Ok(Some((child, status))) = wait(WaitOptions::NOHANG) {
+        if child == wanted {
+            wanted_status = Some(ExitStatus::from_raw(status.as_raw()));
+        }
+    }
+    wanted_status
+}
 
 /// The children of this process, including those that have ended and are not reaped yet.
 pub(super) fn children() -> Vec<Pid> {
-    // `waitid` fails unless there is such a child.
-    let has_child = |id: WaitId<'_>| {
-        waitid(id, WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT).is_ok()
-    };
-    if !has_child(WaitId::All) {
+    if !has_children() {
         return Vec::new();
     }
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let all = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
-    all.filter(|process| has_child(WaitId::Pid(*process))).collect()
+    all.filter(|process| is_child(*process)).collect()
+}
+
+pub(super) fn has_children() -> bool {
+    can_wait_for(WaitId::All)
+}
+
+pub(super) fn is_child(process: Pid) -> bool {
+    can_wait_for(WaitId::Pid(process))
+}
+
+fn can_wait_for(id: WaitId<'_>) -> bool {
+    waitid(id, WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT).is_ok()
+}
+
+/// In a container, this is 0 for a group that began outside.
+pub(super) fn group(process: Pid) -> Option<RawPid> {
+    stat_field(process, 2)
 }
 
 /// In a container, this is 0 for a session that began outside.
 pub(super) fn session(process: Pid) -> Option<RawPid> {
+    stat_field(process, 3)
+}
+
+/// After the name, `proc_pid_stat(5)` has the state, the parent, the group and the session.
+fn stat_field(process: Pid, index: usize) -> Option<RawPid> {
     let stat = read(process, "stat")?;
-    // After the name, `proc_pid_stat(5)` has the state, the parent, the group and the session.
-    stat.rsplit_once(')')?.1.split_whitespace().nth(3)?.parse().ok()
+    stat.rsplit_once(')')?.1.split_whitespace().nth(index)?.parse().ok()
 }
 
 pub(super) fn ignores(process: Pid, signal: Signal) -> bool {
     ignored_signals(process).is_some_and(|mask| mask & (1 << (signal.as_raw() - 1)) != 0)
 }
 
-/// Such as `transcribe (4711)`.
-pub(super) fn describe(process: Pid) -> String {
-    let name = read(process, "comm").unwrap_or_default();
-    format!("{} ({process})", name.trim_end().escape_debug())
+/// Such as `transcribe (4711), tee (4712)`.
+pub(super) fn describe(processes: &[Pid]) -> String {
+    let names = processes.iter().map(|process| {
+        let name = read(*process, "comm").unwrap_or_default();
+        format!("{} ({process})", name.trim_end().escape_debug())
+    });
+    names.collect::<Vec<_>>().join(", ")
 }
 
 /// The mask of `proc_pid_status(5)`, whose lowest bit is signal 1.
