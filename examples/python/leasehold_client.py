@@ -38,6 +38,8 @@ OPTIONS = [
     # Pings find a dead connection before a request needs it.
     ("grpc.keepalive_time_ms", 5000),
     ("grpc.keepalive_timeout_ms", 1000),
+    # Newer versions of gRPC wait for a ping's answer by this option, whose default is a minute.
+    ("grpc.http2.ping_timeout_ms", 1000),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
     # Without this, gRPC waits up to two minutes before it connects to a restarted node.

@@ -15,7 +15,9 @@ use leasehold_local_cluster::ports::free_address;
 use leasehold_wire::v1;
 use tokio::process::{Child, Command};
 
+use crate::examples::{self, ExampleEngine};
 use crate::node_ids::other_nodes;
+use crate::usage::wait_until_billed_once;
 
 const ENTITLED: &[(&str, u64)] = &[("cpa", 200)];
 const LONG_CALLS: CallPattern = CallPattern {
@@ -73,6 +75,25 @@ async fn callers_and_commands_leave_a_drained_node() {
     })
     .await;
     scene.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_example_client_keeps_its_calls_and_its_bill_while_its_node_is_silent() {
+    let settings = ClusterSettings::standard();
+    let entitled = examples::ENTITLED.map(|(feature, units)| (feature, 3 * units));
+    let mut cluster = Cluster::start(settings, 3, &entitled).await;
+    let leader = cluster.leader(1).await;
+    let [node, other] = other_nodes(leader);
+    let ports = [node, other, leader].map(|id| cluster.layout(id).ports);
+    let (address, _haproxy) = start_haproxy(&cluster.path("haproxy.cfg"), ports, "first").await;
+    let endless = 0;
+    let engines = ["java", "python", "nodejs"]
+        .map(|language| ExampleEngine::start_at(language, &cluster, &address.to_string(), endless));
+    cluster.process(node).pause();
+    sleep_checkout_ttl(&settings).await;
+    let recognitions = engines.map(|engine| engine.finish().recognitions);
+    cluster.process(node).resume();
+    wait_until_billed_once(&mut cluster, recognitions.iter().sum()).await;
 }
 
 struct Scene {

@@ -57,8 +57,17 @@ impl ExampleEngine {
     ) -> Self {
         let nodes = cluster.engine_config_for_party(ENGINE_PARTY, &nodes, "").await.endpoints;
         let addresses: Vec<String> = nodes.into_iter().map(|node| node.address).collect();
+        Self::start_at(language, cluster, &addresses.join(","), call_seconds)
+    }
+
+    pub(crate) fn start_at(
+        language: &str,
+        cluster: &Cluster,
+        addresses: &str,
+        call_seconds: u64,
+    ) -> Self {
         let mut process = Command::new(example_folder(language).join("run"))
-            .arg(addresses.join(","))
+            .arg(addresses)
             .args(cluster.certificate_options("engine"))
             .args(["--features", "asr.tier1,tts.emma", "--calls", "10"])
             .args(["--call-seconds", &call_seconds.to_string()])
