@@ -92,8 +92,8 @@ class BaseLicense:
     def checkin(self) -> None:
         """Returns the units in the background. A second call does nothing.
 
-        In a worker of `multiprocessing.Pool`, and while uvicorn shuts down, this waits up to 1 s
-        until a node has the work, because these processes end without running exit handlers."""
+        While uvicorn shuts down, this waits up to 1 s until a node has the work, because that
+        process ends without running exit handlers."""
         self._native.checkin()
         if self._client._held.pop(self._native.number(), None):
             self._client._early_flush.after_checkin()

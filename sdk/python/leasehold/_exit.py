@@ -1,18 +1,14 @@
 """Gets the last work onto the bill when the process ends in an orderly way.
 
 Scripts, gunicorn's workers and most workers of `multiprocessing` run exit handlers, and these close
-the clients. Two common hosts end by the default action of SIGTERM instead, which runs no code:
+the clients. At the default action of SIGTERM, a handler in the native module closes them.
 
-* `with multiprocessing.Pool()` terminates its workers as soon as it has their results.
-* uvicorn finishes its requests, restores the default action, and raises the signal again.
-
-There, `EarlyFlush` reports the work in advance. The package installs no signal handler: uvicorn
-would remove it, and a worker that is busy in native code could not be terminated with one.
+uvicorn removes that handler: it finishes its requests, restores the default action, and raises the
+signal again. There, `EarlyFlush` reports the work in advance.
 """
 
 from __future__ import annotations
 
-import multiprocessing
 import multiprocessing.util
 import os
 import signal
@@ -38,7 +34,7 @@ handlers: set[Callable[[], None]] = set()
 
 
 class EarlyFlush:
-    """Reports a client's work at once, if its process is about to end without exit handlers."""
+    """Reports a client's work at once, if uvicorn is about to end its process."""
 
     def __init__(self, client: _native.Client) -> None:
         self._client = client
@@ -63,9 +59,7 @@ class EarlyFlush:
         self._is_stopped = True
 
     def after_checkin(self) -> None:
-        # A pool gives its workers names such as `ForkPoolWorker-1`.
-        is_in_pool = "PoolWorker-" in multiprocessing.current_process().name
-        if is_in_pool or getattr(self._uvicorn, "should_exit", False):
+        if getattr(self._uvicorn, "should_exit", False):
             self._flush()
 
     def _follow_uvicorn(self) -> None:

@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use leasehold_embedded::{
     ClientEvent, ClientSettings, ClientStatus, ClusterCheck, Deadlines, EmbeddedClient, Endpoint,
-    License, PendingResult, ProcessLocal, SdkError, Usage, locked, reason_name, rule_name,
-    spawn_without_signals,
+    License, PendingResult, ProcessLocal, SdkError, Usage, close_at_sigterm, intercept_sigterm,
+    locked, park_if_terminating, reason_name, rule_name, spawn_without_signals,
 };
 use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
@@ -147,7 +147,7 @@ impl NativeClient {
             build_date,
             engine_version,
         };
-        Ok(EmbeddedClient::open(&settings).map(|client| Self(Arc::new(client))).into())
+        Ok(EmbeddedClient::open(&settings).map(Arc::new).inspect(close_at_sigterm).map(Self).into())
     }
 
     fn start_check(&self) -> Outcome<PendingCheck> {
@@ -175,6 +175,7 @@ impl NativeClient {
         // Python's threads now follow this descriptor, and a forked child would lack them. So the
         // client counts as used. The checkout that follows reports a failure to start.
         let _ = self.0.start();
+        intercept_sigterm();
         self.0.events().map(|events| events.descriptor()).into()
     }
 
@@ -333,6 +334,7 @@ impl<T> From<Result<T, SdkError>> for Outcome<T> {
 
 impl From<SdkError> for Failure {
     fn from(error: SdkError) -> Self {
+        park_if_terminating();
         let text = error.to_string();
         let kind = match error {
             SdkError::Denied(denial) => {

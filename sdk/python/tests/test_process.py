@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import csv
 import gc
 import multiprocessing
 import os
@@ -125,6 +126,66 @@ class Exits(unittest.TestCase):
         self.assertEqual((worker.exitcode, was_valid.is_set()), (0, True))
         with leasehold.Client(NODE) as client:
             self.assertTrue(client.checkout("cpa", wait=5).is_valid())
+
+
+class Sigterm(unittest.TestCase):
+    """Each program reports 7 recognitions, and holds the only unit of `cpa`."""
+
+    def start(self, rest: str) -> subprocess.Popen[bytes]:
+        program = f"""if True:
+            import multiprocessing, os, signal, sys, time, leasehold
+            def call():
+                client = leasehold.Client({NODE!r})
+                license = client.checkout('cpa', wait={TIMEOUT})
+                license.report('cpa', recognitions=7)
+                print(flush=True)
+                return client
+            {rest}"""
+        self.billed = billed_recognitions()
+        process = subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE)
+        self.addCleanup(process.kill)
+        assert process.stdout
+        with process.stdout:
+            process.stdout.readline()
+        return process
+
+    def assert_ends_and_is_billed(self, process: subprocess.Popen[bytes], code: int) -> None:
+        self.assertEqual(process.wait(TIMEOUT), code)
+        wait_until(lambda: billed_recognitions() == self.billed + 7)
+        with leasehold.Client(NODE) as client:
+            client.checkout("cpa")
+
+    def test_a_program_that_is_busy_in_native_code_reports_its_work_and_dies(self) -> None:
+        process = self.start("call(); sum(range(10**12))")
+        process.terminate()
+        self.assert_ends_and_is_billed(process, -signal.SIGTERM)
+
+    def test_a_program_that_kills_itself_does_not_go_on(self) -> None:
+        process = self.start("call(); signal.raise_signal(signal.SIGTERM); os._exit(3)")
+        self.assert_ends_and_is_billed(process, -signal.SIGTERM)
+
+    def test_a_handler_of_the_program_stays(self) -> None:
+        handler = "signal.signal(signal.SIGTERM, lambda *_: sys.exit(3))"
+        process = self.start(f"{handler}; call(); time.sleep({TIMEOUT})")
+        process.terminate()
+        self.assert_ends_and_is_billed(process, 3)
+
+    def test_the_end_of_a_forked_child_leaves_its_parent_alone(self) -> None:
+        child = "multiprocessing.get_context('fork').Process(target=signal.raise_signal, args=[15])"
+        ends = "child.start(); child.join(); client.counts(); sys.exit(-child.exitcode)"
+        process = self.start(f"client = call(); child = {child}; {ends}")
+        self.assert_ends_and_is_billed(process, signal.SIGTERM)
+
+    def test_a_pool_reports_the_work_of_the_workers_that_it_terminates(self) -> None:
+        pool = "pool = multiprocessing.get_context('fork').Pool(1, call)"
+        process = self.start(f"{pool}; pool.apply(os.getpid); pool.terminate()")
+        self.assert_ends_and_is_billed(process, 0)
+
+
+def billed_recognitions() -> int:
+    totals = ["leasehold", "usage", "totals", "--csv", "--plain-text"]
+    rows = csv.reader(subprocess.check_output(totals, text=True).splitlines())
+    return sum(int(row[3]) for row in rows if row[0] == "cpa" and row[2] == "recognitions")
 
 
 class Forks(unittest.TestCase):

@@ -8,20 +8,19 @@ use std::sync::Arc;
 use leasehold_clock::Clock;
 use leasehold_types::proof::VendorKeys;
 use leasehold_wire::v1::CheckoutLine;
-use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 
 use crate::check::ClusterCheck;
 use crate::config::{ClientConfig, Deadlines, Endpoint, InvalidConfig, TlsSources};
 use crate::connection::{SharedEngineVersion, random_bytes};
 use crate::error::{CheckError, CheckoutError, ConnectError};
-use crate::guard::{Guard, Release};
+use crate::guard::Guard;
+use crate::mailbox::{CheckoutTicket, ClientRequest, Mailbox, Recipient, ResultSink, mailbox};
 use crate::nodes::NodeConnections;
 use crate::observer::Observer;
-use crate::pending::PendingCheckout;
 use crate::router::Router;
 use crate::state_machine::{CheckoutTerms, ClientMachine, MachineTimeouts};
-use crate::task::{ClientRequest, ClientTask, MAILBOX_CAPACITY};
+use crate::task::ClientTask;
 
 /// The client of an engine: checks licenses out and keeps them renewed. Cheap to clone.
 ///
@@ -29,8 +28,7 @@ use crate::task::{ClientRequest, ClientTask, MAILBOX_CAPACITY};
 /// has completed or timed out.
 #[derive(Clone, Debug)]
 pub struct Client {
-    requests: mpsc::Sender<ClientRequest>,
-    releases: mpsc::UnboundedSender<Release>,
+    mailbox: Arc<Mailbox>,
     engine_version: SharedEngineVersion,
 }
 
@@ -142,12 +140,10 @@ impl Client {
         let first_request_id = u128::from_be_bytes(random_bytes()?);
         let timeouts = MachineTimeouts { call_ms, checkout_ms };
         let machine = ClientMachine::new(timeouts, router, first_request_id);
-        let (requests, mailbox) = mpsc::channel(MAILBOX_CAPACITY);
+        let (mailbox, inbox) = mailbox();
         let engine_version = nodes.engine_version();
-        let task = ClientTask::new(machine, nodes, clock, observer, mailbox);
-        let releases = task.release_sender();
-        tokio::spawn(task.run());
-        Ok(Self { requests, releases, engine_version })
+        tokio::spawn(ClientTask::new(machine, nodes, clock, observer, inbox).run());
+        Ok(Self { mailbox: Arc::new(mailbox), engine_version })
     }
 
     /// Gives the version of the speech engine, which the cluster reports to the vendor. It applies
@@ -173,8 +169,7 @@ impl Client {
     /// Like [`Client::check`].
     pub async fn check_for_build(&self, build_date: &str) -> Result<ClusterCheck, CheckError> {
         let (reply, plan) = oneshot::channel();
-        let request = ClientRequest::PlanCheck { reply };
-        self.requests.send(request).await.map_err(|_| CheckError::Stopped)?;
+        self.mailbox.send(ClientRequest::PlanCheck { reply });
         plan.await.map_err(|_| CheckError::Stopped)?.run(build_date).await
     }
 
@@ -210,7 +205,7 @@ impl Client {
         features: &[(&str, u64)],
         options: CheckoutOptions,
     ) -> Result<Guard, CheckoutError> {
-        self.request_checkout(tenant, features, options, false).await
+        self.mailbox.checkout(checkout_terms(tenant, features, options)).await
     }
 
     /// For `leasehold run`: like [`Client::checkout_for`], but the wait may have any length, and outlasts
@@ -223,34 +218,31 @@ impl Client {
         options: CheckoutOptions,
     ) -> Result<Guard, CheckoutError> {
         let wait_ms = options.wait_ms.min(LONGEST_WAIT_MS);
-        self.request_checkout(tenant, features, CheckoutOptions { wait_ms, ..options }, true).await
+        let terms = checkout_terms(tenant, features, options);
+        self.mailbox.checkout(CheckoutTerms { wait_ms, is_patient: true, ..terms }).await
     }
 
-    async fn request_checkout(
+    /// For `leasehold-embedded`: names the recipient of [`Client::submit`]'s results.
+    #[doc(hidden)]
+    pub fn set_sink(&self, sink: Arc<dyn ResultSink>) {
+        self.mailbox.send(ClientRequest::SetSink(sink));
+    }
+
+    /// Like [`Client::checkout_for`], from any thread and without a future. The result goes to the sink.
+    #[doc(hidden)]
+    pub fn submit(
         &self,
         tenant: &str,
         features: &[(&str, u64)],
         options: CheckoutOptions,
-        is_patient: bool,
-    ) -> Result<Guard, CheckoutError> {
-        let to_line = |(feature, units): &(&str, u64)| CheckoutLine {
-            feature: (*feature).to_owned(),
-            units: *units,
-        };
-        let terms = CheckoutTerms {
-            lines: features.iter().map(to_line).collect(),
-            wait_ms: options.wait_ms,
-            build_date: options.build_date.unwrap_or_default(),
-            tenant: tenant.to_owned(),
-            is_patient,
-        };
-        let (pending, reply) = PendingCheckout::new(&self.releases);
-        // Backpressure: if the mailbox is full, the checkout fails at once instead of waiting.
-        match self.requests.try_send(ClientRequest::Checkout { terms, reply }) {
-            Ok(()) => pending.wait().await,
-            Err(TrySendError::Full(_)) => Err(CheckoutError::Overloaded { most: MAILBOX_CAPACITY }),
-            Err(TrySendError::Closed(_)) => Err(CheckoutError::Stopped),
-        }
+    ) -> Result<CheckoutTicket, CheckoutError> {
+        self.mailbox.submit(checkout_terms(tenant, features, options), Recipient::Sink)
+    }
+
+    /// Cancels a submitted checkout. The sink may still get its result.
+    #[doc(hidden)]
+    pub fn cancel(&self, ticket: CheckoutTicket) {
+        self.mailbox.send(ClientRequest::Cancel(ticket));
     }
 
     /// Waits until every earlier check-in was acknowledged, was denied or has timed out, and until
@@ -266,17 +258,33 @@ impl Client {
     #[must_use]
     pub async fn try_flush(&self) -> bool {
         let (reply, reply_receiver) = oneshot::channel();
-        self.requests.send(ClientRequest::Flush { reply }).await.is_ok()
-            && reply_receiver.await == Ok(true)
+        self.mailbox.send(ClientRequest::Flush { reply });
+        reply_receiver.await == Ok(true)
     }
 
     /// Returns how many licenses are in each state. All counts are zero if the client's task has
     /// ended.
     pub async fn status(&self) -> ClientStatus {
         let (reply, reply_receiver) = oneshot::channel();
-        if self.requests.send(ClientRequest::Status { reply }).await.is_err() {
-            return ClientStatus::default();
-        }
+        self.mailbox.send(ClientRequest::Status { reply });
         reply_receiver.await.unwrap_or_default()
+    }
+}
+
+fn checkout_terms(
+    tenant: &str,
+    features: &[(&str, u64)],
+    options: CheckoutOptions,
+) -> CheckoutTerms {
+    let to_line = |(feature, units): &(&str, u64)| CheckoutLine {
+        feature: (*feature).to_owned(),
+        units: *units,
+    };
+    CheckoutTerms {
+        lines: features.iter().map(to_line).collect(),
+        wait_ms: options.wait_ms,
+        build_date: options.build_date.unwrap_or_default(),
+        tenant: tenant.to_owned(),
+        is_patient: false,
     }
 }

@@ -2,18 +2,19 @@
 //! features.
 //!
 //! [`crate::Client::checkout`] returns the guard. The client's task renews the checkout in the
-//! background, and publishes its state to the guard twice: through a watch channel, for callers
-//! that wait for a change, and through an atomic deadline ([`GuardProbe`]), for lock-free checks.
+//! background, and publishes its state in the [`GuardProbe`] twice: behind a lock, for callers that
+//! wait for a change, and as an atomic deadline, for lock-free checks.
 //! Dropping the guard tells the task to check the license in.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use leasehold_clock::{Clock, SharedDeadline};
 use leasehold_wire::v1::{CheckoutLine, PolicyRule, Reason};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::error::{CheckinError, UnknownFeature};
+use crate::mailbox::ClientRequest;
 use crate::rule::is_eviction;
 use crate::state_machine::CheckoutKey;
 use crate::usage::{Unreported, Usage};
@@ -43,11 +44,9 @@ pub enum GuardState {
 pub struct Guard {
     key: CheckoutKey,
     clock: Clock,
-    state: watch::Receiver<GuardState>,
-    /// The deadline, and whether the guard was released, for lock-free checks.
     probe: Arc<GuardProbe>,
     /// Tells the client's task that the guard was checked in or dropped.
-    releases: mpsc::UnboundedSender<Release>,
+    task: mpsc::UnboundedSender<ClientRequest>,
     /// Usage counts, which the guard adds and the client's task reports.
     unreported: Arc<Unreported>,
     /// The features of the checkout.
@@ -62,30 +61,8 @@ pub struct GuardProbe {
     is_released: AtomicBool,
     /// A [`PolicyRule`]: see [`Guard::rule`].
     rule: AtomicI32,
-}
-
-/// The writing side of a guard's state, which the client's task owns.
-#[derive(Debug)]
-pub(crate) struct GuardStateSender {
-    state: watch::Sender<GuardState>,
-    probe: Arc<GuardProbe>,
-}
-
-/// Tells the client's task that the engine no longer wants a checkout.
-#[derive(Debug)]
-pub(crate) enum Release {
-    Guard(GuardRelease),
-    /// The caller of `Client::checkout` has stopped waiting.
-    Canceled(CheckoutKey),
-}
-
-/// The message that a guard sends when it is checked in or dropped.
-#[derive(Debug)]
-pub(crate) struct GuardRelease {
-    pub(crate) key: CheckoutKey,
-    /// Gets the result of the check-in. `None` if the guard was dropped, because then no caller
-    /// waits.
-    pub(crate) reply: Option<oneshot::Sender<Result<(), CheckinError>>>,
+    state: Mutex<GuardState>,
+    changed: Notify,
 }
 
 impl GuardProbe {
@@ -111,30 +88,34 @@ impl GuardProbe {
         let rule = PolicyRule::try_from(self.rule.load(Ordering::SeqCst)).ok();
         rule.filter(|rule| *rule != PolicyRule::Unspecified)
     }
-}
 
-impl GuardStateSender {
-    pub(crate) fn new(clock: Clock, state: GuardState) -> Self {
-        let probe = GuardProbe {
-            deadline: SharedDeadline::new(clock),
+    pub(crate) fn new(clock: Clock, valid_until_ms: u64) -> Self {
+        let deadline = SharedDeadline::new(clock);
+        deadline.set(valid_until_ms);
+        Self {
+            deadline,
             is_released: false.into(),
             rule: AtomicI32::default(),
-        };
-        let sender = Self { state: watch::Sender::new(state), probe: Arc::new(probe) };
-        // This sets the probe's deadline.
-        sender.send(state, None);
-        sender
+            state: Mutex::new(GuardState::Active { valid_until_ms }),
+            changed: Notify::new(),
+        }
     }
 
-    pub(crate) fn send(&self, state: GuardState, rule: Option<PolicyRule>) {
+    /// Only the client's task calls this.
+    pub(crate) fn publish(&self, state: GuardState, rule: Option<PolicyRule>) {
         // The rule comes first, so that a thread that sees the lapse also sees its cause.
-        self.probe.rule.store(rule.unwrap_or_default().into(), Ordering::SeqCst);
-        self.probe.deadline.set(match state {
+        self.rule.store(rule.unwrap_or_default().into(), Ordering::SeqCst);
+        self.deadline.set(match state {
             GuardState::Active { valid_until_ms } => valid_until_ms,
             // A deadline of 0 has always passed.
             GuardState::Lapsed { .. } => 0,
         });
-        self.state.send_replace(state);
+        *self.locked_state() = state;
+        self.changed.notify_waiters();
+    }
+
+    fn locked_state(&self) -> MutexGuard<'_, GuardState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -142,14 +123,12 @@ impl Guard {
     pub(crate) fn new(
         key: CheckoutKey,
         clock: Clock,
-        sender: &GuardStateSender,
-        releases: mpsc::UnboundedSender<Release>,
+        probe: Arc<GuardProbe>,
+        task: mpsc::UnboundedSender<ClientRequest>,
         unreported: Arc<Unreported>,
         lines: Arc<[CheckoutLine]>,
     ) -> Self {
-        let state = sender.state.subscribe();
-        let probe = Arc::clone(&sender.probe);
-        Self { key, clock, state, probe, releases, unreported, lines }
+        Self { key, clock, probe, task, unreported, lines }
     }
 
     /// Returns whether the license is valid at this moment. This is the cheapest check: see
@@ -189,7 +168,7 @@ impl Guard {
     /// that passed while the host was suspended takes effect at once.
     #[must_use]
     pub fn state(&self) -> GuardState {
-        let state = *self.state.borrow();
+        let state = *self.probe.locked_state();
         match state {
             GuardState::Active { valid_until_ms } if self.clock.now() >= valid_until_ms => {
                 GuardState::Lapsed { since_ms: valid_until_ms, denied: None }
@@ -230,18 +209,17 @@ impl Guard {
 
     /// Waits until `extract` returns a value for the current state, and returns that value.
     async fn wait_for(&self, extract: impl Fn(GuardState) -> Option<u64>) -> u64 {
-        let mut changes = self.state.clone();
         loop {
-            // `mark_unchanged` comes before the state is read. So `changed` also reports a change
-            // that happens between the two.
-            changes.mark_unchanged();
+            // This comes before the state is read, so it also reports a change between the two.
+            let changed = self.probe.changed.notified();
             if let Some(value) = extract(self.state()) {
                 return value;
             }
-            if changes.changed().await.is_err() {
+            tokio::select! {
+                () = changed => {}
                 // The client's task has ended, so it reports no changes. The license can still
                 // expire, so read the clock again after a pause.
-                tokio::time::sleep(POLL_INTERVAL_WITHOUT_TASK).await;
+                () = self.task.closed() => tokio::time::sleep(POLL_INTERVAL_WITHOUT_TASK).await,
             }
         }
     }
@@ -294,7 +272,7 @@ impl Guard {
         }
         // An error means that the client's task has ended. The units then become free after the
         // checkout has expired.
-        let _ = self.releases.send(Release::Guard(GuardRelease { key: self.key, reply }));
+        let _ = self.task.send(ClientRequest::Release { key: self.key, reply });
     }
 }
 

@@ -53,9 +53,9 @@ mod error;
 mod failure_reporter;
 mod flaps;
 mod guard;
+mod mailbox;
 mod nodes;
 mod observer;
-mod pending;
 mod router;
 mod rule;
 #[doc(hidden)]
@@ -75,6 +75,8 @@ pub use guard::{Guard, GuardProbe, GuardState};
 pub use leasehold_transport::PemSource;
 pub use leasehold_types::proof::{InvalidVendorKeys, VendorKeys};
 pub use leasehold_wire::v1::{PolicyRule, Reason};
+#[doc(hidden)]
+pub use mailbox::{CheckoutResult, CheckoutTicket, ResultSink};
 pub use nodes::unknown_site_warning;
 pub use observer::{Observer, Use};
 pub use rule::{describe_rule, rule_name};

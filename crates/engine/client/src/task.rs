@@ -1,8 +1,8 @@
 //! The client's background task: an actor that does the I/O for the [`ClientMachine`].
 //!
 //! The state machine makes all decisions about checkouts, and performs no I/O. This event loop
-//! feeds it all inputs that are ready: requests from a [`crate::Client`] handle, released
-//! [`Guard`]s, completed RPCs, or a timer. Then the task applies the machine's effects: it updates
+//! feeds it all inputs that are ready: requests from the [mailbox](crate::mailbox),
+//! completed RPCs, or a timer. Then the task applies the machine's effects: it updates
 //! guards, wakes waiting callers, notifies the observer, and spawns RPCs. So a busy client sends
 //! batches, and an idle one sends at once.
 //!
@@ -17,28 +17,24 @@ use std::time::Duration;
 use leasehold_clock::Clock;
 use leasehold_types::names::TenantName;
 use leasehold_wire::v1::{CheckoutLine, PolicyRule};
-use tokio::sync::{mpsc, oneshot};
-use tokio::task::JoinSet;
+use tokio::sync::oneshot;
+use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::Code;
 
-use crate::check::CheckPlan;
 use crate::client::ClientStatus;
 use crate::connection::{CallError, Connection};
 use crate::error::{CheckinError, CheckoutError, Denial};
 use crate::failure_reporter::FailureReporter;
-use crate::guard::{Guard, GuardRelease, GuardState, GuardStateSender, Release};
+use crate::guard::{Guard, GuardProbe, GuardState};
+use crate::mailbox::{CheckoutResult, CheckoutTicket, ClientRequest, Inbox, Recipient, ResultSink};
 use crate::nodes::{NodeConnections, NodeNews};
 use crate::observer::{Observer, Use};
-use crate::pending::CheckoutReply;
 use crate::state_machine::{
     CheckoutKey, CheckoutTerms, ClientMachine, ClientNotice, FlushBarrier, MAX_PENDING_CHECKOUTS,
     OutgoingRpc, ReportAnswer, RpcAnswers, RpcFailure, RpcId, RpcItems,
 };
 
-/// The capacity of the task's mailbox. The task needs microseconds for each request, so a full
-/// mailbox means that the engine's runtime is stalled.
-pub(crate) const MAILBOX_CAPACITY: usize = 4_096;
 /// The longest sleep. Tokio's timers stop while the host is suspended, but licenses keep expiring.
 /// With short sleeps, the task notices that soon after the host resumes. They also keep an idle
 /// client pinging and discovering.
@@ -46,15 +42,8 @@ const SLEEP_MAX: Duration = Duration::from_secs(1);
 /// How many inputs the task handles before it applies their effects. This bounds the delay of the
 /// first one to about a millisecond.
 const INPUTS_PER_TURN_MAX: usize = 512;
-
-/// A message from a `Client` handle, with the channel for its reply.
-#[derive(Debug)]
-pub(crate) enum ClientRequest {
-    Checkout { terms: CheckoutTerms, reply: CheckoutReply },
-    PlanCheck { reply: oneshot::Sender<CheckPlan> },
-    Flush { reply: oneshot::Sender<bool> },
-    Status { reply: oneshot::Sender<ClientStatus> },
-}
+/// A turn with fewer inputs is not split, because a request costs as much as about ten of them.
+const SPLIT_INPUTS_MIN: usize = 24;
 
 /// An RPC that has completed, with its answers or its failure.
 type RpcCompletion = (RpcId, Result<RpcAnswers, RpcFailure>);
@@ -64,11 +53,14 @@ pub(crate) struct ClientTask {
     nodes: NodeConnections,
     clock: Clock,
     observer: Option<Arc<dyn Observer>>,
-    requests: mpsc::Receiver<ClientRequest>,
-    /// Unbounded, because a guard sends from `drop`, which can't wait. Each guard sends only once.
-    releases: mpsc::UnboundedReceiver<Release>,
-    /// Each guard gets a clone of this sender.
-    release_sender: mpsc::UnboundedSender<Release>,
+    inbox: Inbox,
+    /// Whether a clone of the client is left.
+    has_handles: bool,
+    sink: Option<Arc<dyn ResultSink>>,
+    /// The results for the sink, until the turn ends.
+    sink_results: Vec<(CheckoutTicket, CheckoutResult)>,
+    /// The checkouts that have no result yet.
+    tickets: HashMap<CheckoutTicket, CheckoutKey>,
     in_flight_rpcs: JoinSet<RpcCompletion>,
     failure_reporter: FailureReporter,
     /// For each RPC that may wait in a node's queue. Dropping the sender aborts the RPC.
@@ -83,24 +75,24 @@ pub(crate) struct ClientTask {
     now_ms: u64,
     /// A buffer that is used again for each input, to spare an allocation.
     notices: Vec<ClientNotice>,
+    /// The same for [`Use::Began`].
+    observed_lines: Vec<(String, u64)>,
 }
 
 /// The channels through which the task reports on one checkout.
 struct GuardEntry {
     /// The features of the checkout, each with its number of units.
     lines: Arc<[CheckoutLine]>,
-    /// The caller of `Client::checkout`. `None` after it got its guard.
-    checkout_waiter: Option<CheckoutReply>,
-    /// Updates the state of the guard. `None` before there is a guard.
-    state: Option<GuardStateSender>,
+    /// `None` after the caller got its guard.
+    checkout_waiter: Option<(CheckoutTicket, Recipient)>,
+    /// `None` before there is a guard.
+    probe: Option<Arc<GuardProbe>>,
     /// The caller of `Guard::checkin`, if there is one.
     checkin_waiter: Option<oneshot::Sender<Result<(), CheckinError>>>,
 }
 
 enum ClientTaskInput {
-    /// `None` if all clones of the client are gone.
-    Request(Option<ClientRequest>),
-    Release(Release),
+    Request(ClientRequest),
     Completion(RpcCompletion),
     NodeNews(NodeNews),
     /// A timer of the state machine may be due.
@@ -113,17 +105,18 @@ impl ClientTask {
         nodes: NodeConnections,
         clock: Clock,
         observer: Option<Arc<dyn Observer>>,
-        requests: mpsc::Receiver<ClientRequest>,
+        inbox: Inbox,
     ) -> Self {
-        let (release_sender, releases) = mpsc::unbounded_channel();
         Self {
             machine,
             nodes,
             clock,
             observer,
-            requests,
-            releases,
-            release_sender,
+            inbox,
+            has_handles: true,
+            sink: None,
+            sink_results: Vec::new(),
+            tickets: HashMap::new(),
             in_flight_rpcs: JoinSet::new(),
             failure_reporter: FailureReporter::default(),
             abort_handles: HashMap::new(),
@@ -133,32 +126,34 @@ impl ClientTask {
             has_logged_invalid_tenant: false,
             now_ms: 0,
             notices: Vec::new(),
+            observed_lines: Vec::new(),
         }
-    }
-
-    pub(crate) fn release_sender(&self) -> mpsc::UnboundedSender<Release> {
-        self.release_sender.clone()
     }
 
     /// Runs until every client handle and guard is gone, and all check-ins and usage reports have
     /// completed or timed out.
     pub(crate) async fn run(mut self) {
-        let mut has_handles = true;
         let mut timer = pin!(sleep(SLEEP_MAX));
-        while has_handles || !self.machine.is_empty() || self.machine.is_reporting(self.clock.now())
+        while self.has_handles
+            || !self.machine.is_empty()
+            || self.machine.is_reporting(self.clock.now())
         {
-            let first_input = self.next_input(has_handles, timer.as_mut()).await;
-            has_handles &= !matches!(first_input, ClientTaskInput::Request(None));
+            let first_input = self.next_input(timer.as_mut()).await;
             self.handle(first_input);
-            for _ in 1..INPUTS_PER_TURN_MAX {
-                let Some(input) = self.ready_input() else { break };
-                self.handle(input);
-            }
+            let is_more_ready = self.handle_ready_inputs();
             // When all check-ins are done, the last reports don't wait for the next interval.
-            if !has_handles && !self.machine.has_endings() {
+            if !self.has_handles && !self.machine.has_endings() {
                 self.machine.hurry_reports(self.now_ms);
             }
+            // With each `yield_now`, the tasks of the RPCs and of the connection write first.
+            if let Some(rpc) = self.machine.take_call_to_send_ahead() {
+                self.spawn_rpc(rpc);
+                yield_now().await;
+            }
             self.apply_effects();
+            if is_more_ready {
+                yield_now().await;
+            }
         }
         if self.machine.has_unacknowledged_report() {
             tracing::error!(
@@ -167,11 +162,7 @@ impl ClientTask {
         }
     }
 
-    async fn next_input(
-        &mut self,
-        has_handles: bool,
-        mut timer: Pin<&mut Sleep>,
-    ) -> ClientTaskInput {
+    async fn next_input(&mut self, mut timer: Pin<&mut Sleep>) -> ClientTaskInput {
         let now_ms = self.clock.now();
         let report_at_ms = self.failure_reporter.next_wake(&self.machine);
         let wake_at_ms = self.machine.next_wake().into_iter().chain(report_at_ms).min();
@@ -186,30 +177,41 @@ impl ClientTask {
         tokio::select! {
             biased;
             Some(news) = self.nodes.next_news() => ClientTaskInput::NodeNews(news),
-            Some(release) = self.releases.recv() => ClientTaskInput::Release(release),
             Some(Ok(completion)) = self.in_flight_rpcs.join_next() => ClientTaskInput::Completion(completion),
-            request = self.requests.recv(), if has_handles => ClientTaskInput::Request(request),
+            Some(request) = self.inbox.next() => ClientTaskInput::Request(request),
             () = timer => ClientTaskInput::Wake,
         }
     }
 
-    fn ready_input(&mut self) -> Option<ClientTaskInput> {
-        if let Ok(release) = self.releases.try_recv() {
-            return Some(ClientTaskInput::Release(release));
+    /// Handles the rest of a turn. Returns whether inputs are left.
+    ///
+    /// If all callers shared one request, the node would wait while the client handles its answer,
+    /// and the client while the node works. So an idle node gets the first half of a large batch early.
+    fn handle_ready_inputs(&mut self) -> bool {
+        let is_node_idle = self.tickets.len() <= 1;
+        for handled in 1..INPUTS_PER_TURN_MAX {
+            if let Some(Ok(completion)) = self.in_flight_rpcs.try_join_next() {
+                self.handle(ClientTaskInput::Completion(completion));
+            } else if is_node_idle
+                && handled >= SPLIT_INPUTS_MIN
+                && (1..=handled).contains(&self.inbox.len())
+            {
+                return true;
+            } else if let Some(request) = self.inbox.try_next() {
+                // A turn is so short that requests need no new reading of the clock.
+                self.handle_request(request);
+                self.dispatch_notices();
+            } else {
+                return false;
+            }
         }
-        if let Some(Ok(completion)) = self.in_flight_rpcs.try_join_next() {
-            return Some(ClientTaskInput::Completion(completion));
-        }
-        self.requests.try_recv().ok().map(|request| ClientTaskInput::Request(Some(request)))
+        true
     }
 
     fn handle(&mut self, input: ClientTaskInput) {
         self.now_ms = self.clock.now();
         match input {
-            ClientTaskInput::Request(None) => {}
-            ClientTaskInput::Request(Some(request)) => self.handle_request(request),
-            ClientTaskInput::Release(Release::Guard(release)) => self.handle_release(release),
-            ClientTaskInput::Release(Release::Canceled(key)) => self.cancel(key),
+            ClientTaskInput::Request(request) => self.handle_request(request),
             ClientTaskInput::Completion((rpc_id, result)) => {
                 self.abort_handles.remove(&rpc_id);
                 self.machine.on_call_ended(self.now_ms, rpc_id, result);
@@ -226,22 +228,41 @@ impl ClientTask {
         self.dispatch_notices();
     }
 
-    fn start_checkout(&mut self, mut terms: CheckoutTerms, reply: CheckoutReply) {
-        if reply.is_abandoned() {
+    fn start_checkout(
+        &mut self,
+        ticket: CheckoutTicket,
+        mut terms: CheckoutTerms,
+        recipient: Recipient,
+    ) {
+        if matches!(&recipient, Recipient::Future(reply) if reply.is_closed()) {
             return;
         }
-        let lines = terms.lines.as_slice().into();
+        let lines = Arc::clone(&terms.lines);
         terms.tenant = self.valid_or_empty(terms.tenant);
         let Some(key) = self.machine.checkout(self.now_ms, terms) else {
-            return reply.send(Err(CheckoutError::Overloaded { most: MAX_PENDING_CHECKOUTS }));
+            let error = CheckoutError::Overloaded { most: MAX_PENDING_CHECKOUTS };
+            return self.answer((ticket, recipient), Err(error));
         };
-        if reply.set_key(key) {
-            let checkout_waiter = Some(reply);
-            let entry = GuardEntry { lines, checkout_waiter, state: None, checkin_waiter: None };
-            self.guards.insert(key, entry);
-        } else {
-            self.machine.cancel(key);
+        self.tickets.insert(ticket, key);
+        let checkout_waiter = Some((ticket, recipient));
+        self.guards
+            .insert(key, GuardEntry { lines, checkout_waiter, probe: None, checkin_waiter: None });
+    }
+
+    /// If the caller is gone, the guard is dropped, which checks it in.
+    fn answer(&mut self, (ticket, recipient): (CheckoutTicket, Recipient), result: CheckoutResult) {
+        self.tickets.remove(&ticket);
+        match recipient {
+            Recipient::Future(reply) => drop(reply.send(result)),
+            Recipient::Sink => self.sink_results.push((ticket, result)),
         }
+    }
+
+    fn deliver_to_sink(&mut self) {
+        if let Some(sink) = self.sink.as_ref().filter(|_| !self.sink_results.is_empty()) {
+            Arc::clone(sink).deliver(&mut self.sink_results);
+        }
+        self.sink_results.clear();
     }
 
     /// Nodes ignore a text that is no tenant's name. It is neither sent nor logged, because it may be
@@ -260,8 +281,8 @@ impl ClientTask {
     }
 
     /// Cancels a checkout, unless it was granted meanwhile. Then its guard is dropped instead.
-    fn cancel(&mut self, key: CheckoutKey) {
-        if self.guards.get(&key).is_some_and(|entry| entry.checkout_waiter.is_some()) {
+    fn cancel(&mut self, ticket: CheckoutTicket) {
+        if let Some(key) = self.tickets.remove(&ticket) {
             self.guards.remove(&key);
             self.machine.cancel(key);
         }
@@ -269,16 +290,24 @@ impl ClientTask {
 
     fn handle_request(&mut self, request: ClientRequest) {
         match request {
-            ClientRequest::Checkout { terms, reply } => self.start_checkout(terms, reply),
+            ClientRequest::Checkout { ticket, terms, recipient } => {
+                self.start_checkout(ticket, terms, recipient);
+            }
+            ClientRequest::Cancel(ticket) => self.cancel(ticket),
+            ClientRequest::Release { key, reply } => {
+                if reply.is_some()
+                    && let Some(entry) = self.guards.get_mut(&key)
+                {
+                    entry.checkin_waiter = reply;
+                }
+                self.machine.depart(self.now_ms, key);
+            }
+            ClientRequest::SetSink(sink) => self.sink = Some(sink),
+            ClientRequest::Close => self.has_handles = false,
             ClientRequest::PlanCheck { reply } => {
                 let _ = reply.send(self.nodes.plan_check(self.machine.router().order()));
             }
             ClientRequest::Flush { reply } => {
-                // Guards that were released before the flush may still be in their own channel.
-                for _ in 0..self.releases.len() {
-                    let Ok(release) = self.releases.try_recv() else { break };
-                    self.handle(ClientTaskInput::Release(release));
-                }
                 self.flush_waiters.push((self.machine.begin_flush(self.now_ms), reply));
             }
             ClientRequest::Status { reply } => {
@@ -286,13 +315,6 @@ impl ClientTask {
                 let _ = reply.send(ClientStatus { asking, active, lapsed, ending });
             }
         }
-    }
-
-    fn handle_release(&mut self, release: GuardRelease) {
-        if let Some(entry) = self.guards.get_mut(&release.key) {
-            entry.checkin_waiter = release.reply;
-        }
-        self.machine.depart(self.now_ms, release.key);
     }
 
     fn dispatch_notices(&mut self) {
@@ -307,24 +329,29 @@ impl ClientTask {
     /// Dispatches the state machine's notices, and sends and aborts its RPCs.
     fn apply_effects(&mut self) {
         self.dispatch_notices();
+        self.deliver_to_sink();
         let now_ms = self.now_ms;
         self.nodes.poll(now_ms, self.machine.router());
         for rpc in self.machine.take_calls() {
-            let connection = self.nodes.connection(rpc.node);
-            if may_wait(&rpc) {
-                let (handle, aborted) = oneshot::channel();
-                self.abort_handles.insert(rpc.id, handle);
-                self.in_flight_rpcs.spawn(send_abortable_rpc(connection, rpc, aborted));
-            } else {
-                // Spawning copies a future several times, and this one is large.
-                self.in_flight_rpcs.spawn(Box::pin(send_rpc(connection, rpc)));
-            }
+            self.spawn_rpc(rpc);
         }
         for rpc_id in self.machine.take_calls_to_abort() {
             self.abort_handles.remove(&rpc_id);
         }
         self.failure_reporter.poll(now_ms, &mut self.machine, &self.nodes);
         self.complete_flushes(now_ms);
+    }
+
+    fn spawn_rpc(&mut self, rpc: OutgoingRpc) {
+        let connection = self.nodes.connection(rpc.node);
+        if may_wait(&rpc) {
+            let (handle, aborted) = oneshot::channel();
+            self.abort_handles.insert(rpc.id, handle);
+            self.in_flight_rpcs.spawn(send_abortable_rpc(connection, rpc, aborted));
+        } else {
+            // Spawning copies a future several times, and this one is large.
+            self.in_flight_rpcs.spawn(Box::pin(send_rpc(connection, rpc)));
+        }
     }
 
     /// Replies to each caller of `Client::flush` whose check-ins and usage reports have ended.
@@ -360,10 +387,10 @@ impl ClientTask {
                 if let CheckoutError::Unavailable { last, .. } = &mut error {
                     self.nodes.add_proof_failure(last, self.machine.router().order());
                 }
-                if let Some(reply) =
+                if let Some(waiter) =
                     self.guards.remove(&key).and_then(|entry| entry.checkout_waiter)
                 {
-                    reply.send(Err(error));
+                    self.answer(waiter, Err(error));
                 }
             }
             ClientNotice::Ended { key } => self.notify_observer(&Use::Ended { guard: key, at_ms }),
@@ -380,25 +407,31 @@ impl ClientTask {
     }
 
     fn notify_granted(&mut self, key: CheckoutKey, sent_ms: u64, at_ms: u64, valid_until_ms: u64) {
-        let state = GuardState::Active { valid_until_ms };
-        self.set_state(key, state, None);
         let Some(entry) = self.guards.get_mut(&key) else { return };
-        let lines = entry.lines.iter().map(|line| (line.feature.clone(), line.units)).collect();
-        let waiter = entry.checkout_waiter.take();
-        let began = Use::Began { guard: key, lines, sent_ms, at_ms, valid_until_ms };
-        // Only the first grant creates a guard. A later grant replaces the guard's expired license.
-        if let Some(waiter) = waiter {
-            let sender = entry.state.insert(GuardStateSender::new(self.clock.clone(), state));
-            let clock = self.clock.clone();
-            let releases = self.release_sender.clone();
-            let unreported = self.machine.unreported(key).unwrap_or_default();
-            let guard =
-                Guard::new(key, clock, sender, releases, unreported, Arc::clone(&entry.lines));
-            self.notify_observer(&began);
-            waiter.send(Ok(guard));
-        } else {
-            self.notify_observer(&began);
+        if let Some(probe) = &entry.probe {
+            probe.publish(GuardState::Active { valid_until_ms }, None);
         }
+        if let Some(observer) = &self.observer {
+            let mut lines = std::mem::take(&mut self.observed_lines);
+            lines.resize(entry.lines.len(), Default::default());
+            for ((feature, units), line) in lines.iter_mut().zip(entry.lines.iter()) {
+                feature.clone_from(&line.feature);
+                *units = line.units;
+            }
+            let began = Use::Began { guard: key, lines, sent_ms, at_ms, valid_until_ms };
+            observer.on_use(&began);
+            if let Use::Began { lines, .. } = began {
+                self.observed_lines = lines;
+            }
+        }
+        // Only the first grant creates a guard. A later grant replaces the guard's expired license.
+        let Some(waiter) = entry.checkout_waiter.take() else { return };
+        let probe = Arc::new(GuardProbe::new(self.clock.clone(), valid_until_ms));
+        entry.probe = Some(Arc::clone(&probe));
+        let (clock, task) = (self.clock.clone(), self.inbox.sender.clone());
+        let unreported = self.machine.unreported(key).unwrap_or_default();
+        let guard = Guard::new(key, clock, probe, task, unreported, Arc::clone(&entry.lines));
+        self.answer(waiter, Ok(guard));
     }
 
     /// The first notice of a lapse has no denial. Later ones say why there is no new license.
@@ -440,8 +473,8 @@ impl ClientTask {
     }
 
     fn set_state(&self, key: CheckoutKey, state: GuardState, rule: Option<PolicyRule>) {
-        if let Some(sender) = self.guards.get(&key).and_then(|entry| entry.state.as_ref()) {
-            sender.send(state, rule);
+        if let Some(probe) = self.guards.get(&key).and_then(|entry| entry.probe.as_ref()) {
+            probe.publish(state, rule);
         }
     }
 

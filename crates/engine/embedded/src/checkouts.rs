@@ -1,36 +1,21 @@
-//! The checkouts in flight, and the task that runs them on the client's I/O thread.
+//! The checkouts in flight, with one queue to the I/O thread and one back.
 //!
 //! ```text
-//!  any thread ── Checkouts::submit ──▶ run ──▶ a task for each: Client::checkout_for
-//!      ▲                               │ ▲                  │
-//!      └────────── Recipient ◀─────────┘ └──────────────────┘
+//!  any thread ── Client::submit ──▶ the client's task, with its state machine
+//!      ▲                                     │
+//!      └────── Recipient ◀── deliver ────────┘
 //! ```
-//!
-//! [`run`] takes requests and results in batches, so a thread is woken once for all that are ready.
-//! Canceling aborts the checkout's task. That drops its future, which cancels it at the node.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use leasehold_client::{CheckoutOptions, Client, Guard};
+use leasehold_client::{CheckoutResult, CheckoutTicket, ResultSink};
 use leasehold_types::limits::{FEATURES_PER_CHECKOUT_MAX, WAIT_MS_MAX};
 use leasehold_types::names::FeatureId;
-use tokio::task::{AbortHandle, JoinSet};
 
 use crate::client::EmbeddedClientState;
 use crate::pending::ResultSender;
 use crate::{ClientEvent, EventQueue, License, SdkError};
-
-/// Identifies a checkout that was started. It is never 0.
-pub type CheckoutTicket = u64;
-
-/// A checkout that is within the limits.
-#[derive(Debug)]
-pub(crate) struct CheckoutRequest {
-    tenant: String,
-    features: Vec<(FeatureId, u64)>,
-    options: CheckoutOptions,
-}
 
 /// Where the result of a checkout goes.
 #[derive(Debug)]
@@ -40,167 +25,83 @@ pub(crate) enum Recipient {
 }
 
 /// The checkouts of one client that have no result yet.
-#[derive(Debug, Default)]
-pub(crate) struct Checkouts {
-    pending: HashMap<CheckoutTicket, PendingCheckout>,
-    /// The requests that the I/O thread has not taken yet, oldest first.
-    submitted: Vec<(CheckoutTicket, CheckoutRequest)>,
-    last_ticket: CheckoutTicket,
+pub(crate) type Checkouts = HashMap<CheckoutTicket, Recipient>;
+
+/// Nodes check the same limits, but they return no clear error for a request that is far too large.
+pub(crate) fn check_limits(features: &[(&str, u64)], wait_ms: u64) -> Result<(), SdkError> {
+    if !(1..=FEATURES_PER_CHECKOUT_MAX).contains(&features.len()) {
+        return Err(SdkError::Invalid(format!(
+            "the checkout has {} features: expected 1 to {FEATURES_PER_CHECKOUT_MAX}",
+            features.len()
+        )));
+    }
+    if wait_ms > WAIT_MS_MAX {
+        return Err(SdkError::Invalid(format!(
+            "a wait of {wait_ms} ms is out of range: expected 0 to {WAIT_MS_MAX}"
+        )));
+    }
+    for (feature, _) in features {
+        feature.parse::<FeatureId>().map_err(|error| SdkError::Invalid(error.to_string()))?;
+    }
+    Ok(())
 }
 
-#[derive(Debug)]
-struct PendingCheckout {
-    recipient: Recipient,
-    /// `None` until the I/O thread has taken the request.
-    task: Option<AbortHandle>,
-}
-
-type CheckoutOutcome = (CheckoutTicket, Result<Guard, SdkError>);
-
-impl CheckoutRequest {
-    /// Nodes check the same limits, but they return no clear error for a request that is far too
-    /// large.
-    pub(crate) fn new(
-        tenant: &str,
-        features: &[(&str, u64)],
-        wait_ms: u64,
-        build_date: Option<String>,
-    ) -> Result<Self, SdkError> {
-        if !(1..=FEATURES_PER_CHECKOUT_MAX).contains(&features.len()) {
-            return Err(SdkError::Invalid(format!(
-                "the checkout has {} features: expected 1 to {FEATURES_PER_CHECKOUT_MAX}",
-                features.len()
-            )));
-        }
-        if wait_ms > WAIT_MS_MAX {
-            return Err(SdkError::Invalid(format!(
-                "a wait of {wait_ms} ms is out of range: expected 0 to {WAIT_MS_MAX}"
-            )));
-        }
-        let features = features
-            .iter()
-            .map(|(feature, units)| feature.parse::<FeatureId>().map(|feature| (feature, *units)))
-            .collect::<Result<_, _>>()
-            .map_err(|error| SdkError::Invalid(error.to_string()))?;
-        Ok(Self {
-            tenant: tenant.to_owned(),
-            features,
-            options: CheckoutOptions { wait_ms, build_date },
-        })
-    }
-
-    async fn send(self, client: Client) -> Result<Guard, SdkError> {
-        let mut features = [("", 0); FEATURES_PER_CHECKOUT_MAX];
-        for (borrowed, (feature, units)) in features.iter_mut().zip(&self.features) {
-            *borrowed = (feature.as_str(), *units);
-        }
-        Ok(client
-            .checkout_for(&self.tenant, &features[..self.features.len()], self.options)
-            .await?)
-    }
-}
-
-impl Checkouts {
-    /// Queues a request for [`run`], which the caller must then notify.
-    pub(crate) fn submit(
-        &mut self,
-        request: CheckoutRequest,
-        recipient: Recipient,
-    ) -> CheckoutTicket {
-        self.last_ticket += 1;
-        self.pending.insert(self.last_ticket, PendingCheckout { recipient, task: None });
-        self.submitted.push((self.last_ticket, request));
-        self.last_ticket
-    }
-
-    /// Completes all checkouts with [`SdkError::Closed`]. Their requests go on, so that a license
-    /// that is granted during the close is checked in: the close itself may have freed its units.
-    pub(crate) fn close(&mut self, events: &EventQueue) {
-        for (ticket, checkout) in self.pending.drain() {
-            checkout.fail(ticket, SdkError::Closed, events);
-        }
-        events.wake();
-    }
-
-    fn spawn_submitted(&mut self, client: &Client, tasks: &mut JoinSet<CheckoutOutcome>) {
-        for (ticket, request) in self.submitted.drain(..) {
-            // A checkout that was canceled meanwhile is never sent.
-            let Some(checkout) = self.pending.get_mut(&ticket) else { continue };
-            let client = client.clone();
-            checkout.task = Some(tasks.spawn(async move { (ticket, request.send(client).await) }));
-        }
-    }
-}
-
-impl PendingCheckout {
+impl Recipient {
     fn fail(self, ticket: CheckoutTicket, error: SdkError, events: &EventQueue) {
-        match self.recipient {
-            Recipient::Caller(caller) => drop(caller.send(Err(error))),
-            Recipient::EventQueue => {
-                events.push(ClientEvent::Answered { ticket, answer: Err(error) })
-            }
+        match self {
+            Self::Caller(caller) => drop(caller.send(Err(error))),
+            Self::EventQueue => events.push(ClientEvent::Answered { ticket, answer: Err(error) }),
         }
     }
+}
+
+/// Completes all checkouts with [`SdkError::Closed`]. Their requests go on, so that a license that is
+/// granted during the close is checked in: the close itself may have freed its units.
+pub(crate) fn close(checkouts: &mut Checkouts, events: &EventQueue) {
+    for (ticket, recipient) in checkouts.drain() {
+        recipient.fail(ticket, SdkError::Closed, events);
+    }
+    events.wake();
 }
 
 /// Completes a checkout with [`SdkError::Canceled`], unless it has completed already.
 pub(crate) fn cancel(state: &EmbeddedClientState, ticket: CheckoutTicket) {
     let _ = state.with_open(|open| {
-        if let Some(checkout) = open.checkouts.pending.remove(&ticket) {
-            checkout.task.iter().for_each(AbortHandle::abort);
-            checkout.fail(ticket, SdkError::Canceled, &state.events);
+        if let Some(recipient) = open.checkouts.remove(&ticket) {
+            open.client.cancel(ticket);
+            recipient.fail(ticket, SdkError::Canceled, &state.events);
         }
     });
     state.events.wake();
 }
 
-/// Starts the submitted checkouts and delivers their results, until the runtime is dropped.
-pub(crate) async fn run(state: Arc<EmbeddedClientState>) {
-    let mut tasks = JoinSet::new();
-    let mut outcomes = Vec::new();
-    loop {
-        tokio::select! {
-            biased;
-            Some(first) = tasks.join_next() => {
-                let ready = std::iter::from_fn(|| tasks.try_join_next());
-                // An aborted task has no outcome.
-                outcomes.extend([first].into_iter().chain(ready).flatten());
-                deliver(&state, &mut outcomes);
-            }
-            () = state.submitted.notified() => {
-                let _ = state.with_open(|open| open.checkouts.spawn_submitted(&open.client, &mut tasks));
-            }
-        }
-    }
-}
-
-/// Empties `outcomes`. If a checkout was canceled or the client was closed, the guard is dropped,
-/// which checks it in.
-fn deliver(state: &Arc<EmbeddedClientState>, outcomes: &mut Vec<CheckoutOutcome>) {
-    let outcomes = outcomes.drain(..);
-    let mut for_callers = Vec::new();
-    // Queue the events under the lock, so that `close` can't close the event queue first.
-    let _ = state.with_open(|open| {
-        for (ticket, result) in outcomes {
-            let Some(checkout) = open.checkouts.pending.remove(&ticket) else { continue };
-            let answer = result.map(|guard| {
-                let license = License::new(&guard, Arc::clone(state));
-                open.guards.insert(guard.number(), guard);
-                license
-            });
-            match checkout.recipient {
-                Recipient::Caller(caller) => for_callers.push((caller, answer)),
-                Recipient::EventQueue => {
-                    state.events.push(ClientEvent::Answered { ticket, answer })
+impl ResultSink for EmbeddedClientState {
+    /// If a checkout was canceled or the client was closed, the guard is dropped, which checks it in.
+    fn deliver(self: Arc<Self>, results: &mut Vec<(CheckoutTicket, CheckoutResult)>) {
+        let mut for_callers = Vec::new();
+        // Queue the events under the lock, so that `close` can't close the event queue first.
+        let _ = self.with_open(|open| {
+            for (ticket, result) in results.drain(..) {
+                let Some(recipient) = open.checkouts.remove(&ticket) else { continue };
+                let answer = result.map_err(SdkError::from).map(|guard| {
+                    let license = License::new(&guard, Arc::clone(&self));
+                    open.guards.insert(guard.number(), guard);
+                    license
+                });
+                match recipient {
+                    Recipient::Caller(caller) => for_callers.push((caller, answer)),
+                    Recipient::EventQueue => {
+                        self.events.push(ClientEvent::Answered { ticket, answer })
+                    }
                 }
             }
+        });
+        // Wake the recipients without the lock, because they need it next. So does dropping a license
+        // for which no caller waits.
+        self.events.wake();
+        for (caller, answer) in for_callers {
+            let _ = caller.send(answer);
         }
-    });
-    // Wake the recipients without the lock, because they need it next. So does dropping a license
-    // for which no caller waits.
-    state.events.wake();
-    for (caller, answer) in for_callers {
-        let _ = caller.send(answer);
     }
 }
 
@@ -215,27 +116,28 @@ mod tests {
     const FEATURES: &[(&str, u64)] = &[("asr.tier1", 1)];
 
     #[test]
-    fn canceling_drops_the_future_of_a_checkout() {
+    fn canceling_ends_the_request_of_a_checkout() {
         let (_node, client) = client_of_silent_node();
         let ticket = client.start_checkout("", FEATURES, 60_000).unwrap();
-        let task = running_task(&client);
+        assert_eq!(client.status().unwrap().asking, 1);
         client.cancel(ticket);
-        wait_for("the end of the task", || task.is_finished().then_some(()));
-        let event = client.events().unwrap().next(Duration::ZERO).unwrap();
-        assert!(matches!(
-            event,
-            Some(ClientEvent::Answered { answer: Err(SdkError::Canceled), .. })
-        ));
+        wait_until_nothing_is_asked(&client);
+        let events = std::iter::from_fn(|| client.events().unwrap().next(Duration::ZERO).unwrap());
+        let answers = events.filter_map(|event| match event {
+            ClientEvent::Answered { answer, .. } => Some(answer.unwrap_err()),
+            ClientEvent::Changed { .. } | ClientEvent::Logged { .. } => None,
+        });
+        assert_eq!(answers.collect::<Vec<_>>(), [SdkError::Canceled]);
         let _ = client.close(Duration::ZERO);
     }
 
     #[test]
-    fn dropping_a_pending_result_drops_the_future_of_its_checkout() {
+    fn dropping_a_pending_result_ends_the_request_of_its_checkout() {
         let (_node, client) = client_of_silent_node();
         let pending = client.checkout("", FEATURES, 60_000).unwrap();
-        let task = running_task(&client);
+        assert_eq!(client.status().unwrap().asking, 1);
         drop(pending);
-        wait_for("the end of the task", || task.is_finished().then_some(()));
+        wait_until_nothing_is_asked(&client);
         let _ = client.close(Duration::ZERO);
     }
 
@@ -243,13 +145,10 @@ mod tests {
     fn closing_answers_the_caller_and_lets_the_request_go_on() {
         let (_node, client) = client_of_silent_node();
         let pending = client.checkout("", FEATURES, 60_000).unwrap();
-        let task = running_task(&client);
         let state = client.state().unwrap();
-        state.with_open(|open| open.checkouts.close(&state.events)).unwrap();
+        state.with_open(|open| close(&mut open.checkouts, &state.events)).unwrap();
         assert_eq!(pending.wait().unwrap_err(), SdkError::Closed);
-        // The I/O thread runs its tasks in order, so it would have handled an abort before this.
-        client.status().unwrap();
-        assert!(!task.is_finished());
+        assert_eq!(client.status().unwrap().asking, 1);
         let _ = client.close(Duration::ZERO);
     }
 
@@ -273,20 +172,10 @@ mod tests {
         (node, EmbeddedClient::open(&settings).unwrap())
     }
 
-    fn running_task(client: &EmbeddedClient) -> AbortHandle {
-        let state = client.state().unwrap();
-        wait_for("the start of the task", || {
-            state.with_open(|open| open.checkouts.pending.values().next()?.task.clone()).unwrap()
-        })
-    }
-
-    fn wait_for<T>(description: &str, condition: impl Fn() -> Option<T>) -> T {
+    fn wait_until_nothing_is_asked(client: &EmbeddedClient) {
         let deadline = Instant::now() + Duration::from_secs(20);
-        loop {
-            if let Some(value) = condition() {
-                return value;
-            }
-            assert!(Instant::now() < deadline, "timed out waiting for {description}");
+        while client.status().unwrap().asking > 0 {
+            assert!(Instant::now() < deadline, "the request has not ended");
             std::thread::sleep(Duration::from_millis(1));
         }
     }

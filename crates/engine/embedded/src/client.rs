@@ -2,7 +2,7 @@
 //! are built on it.
 //!
 //! The first request starts the I/O thread `lh-io`, which runs a single-threaded tokio runtime.
-//! Each operation is a future there. Its result comes back through a [`PendingResult`], on which
+//! The client's task runs there. A result comes back through a [`PendingResult`], on which
 //! the caller blocks, or as an event in the client's [`EventQueue`]. Until then the client has no
 //! thread and no connection, so a server can open it before it forks its workers.
 //!
@@ -15,13 +15,13 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use leasehold_client::{Client, ClientStatus, ClusterCheck, ConnectError, Guard};
+use leasehold_client::{CheckoutOptions, Client, ClientStatus, ClusterCheck, ConnectError, Guard};
 use leasehold_clock::Clock;
 use tokio::runtime::{Builder, Runtime};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::checkouts::{self, CheckoutRequest, Checkouts, Recipient};
+use crate::checkouts::{self, Checkouts, Recipient};
 use crate::pending::stuck_thread_error;
 use crate::process::PerProcess;
 use crate::{
@@ -58,8 +58,6 @@ pub(crate) struct EmbeddedClientState {
     closing: Mutex<()>,
     /// Whether the client was started or closed. A forked child reads this, so it has no lock.
     is_used: AtomicBool,
-    /// Tells the I/O thread that there are new checkouts.
-    pub(crate) submitted: Notify,
     pub(crate) events: Arc<EventQueue>,
 }
 
@@ -137,7 +135,7 @@ impl EmbeddedClient {
     /// the client's default tenant.
     ///
     /// # Errors
-    /// The request is outside its limits, or the client is closed.
+    /// The request is outside its limits, or the client is closed or overloaded.
     pub fn checkout(
         &self,
         tenant: &str,
@@ -208,7 +206,7 @@ impl EmbeddedClient {
         let Some(mut open) = locked(&state.open).take() else { return Ok(()) };
         // Dropping the guards starts their check-ins.
         open.guards.clear();
-        open.checkouts.close(&state.events);
+        checkouts::close(&mut open.checkouts, &state.events);
         let flushed = open.stop(timeout);
         if let Err(error) = &flushed {
             state.events.log(Severity::Error, format!("the client is closed, but {error}"));
@@ -225,13 +223,15 @@ impl EmbeddedClient {
         recipient: Recipient,
     ) -> Result<CheckoutTicket, SdkError> {
         let state = self.state()?;
-        let request =
-            CheckoutRequest::new(tenant, features, wait_ms, self.settings.build_date.clone())?;
-        let ticket = state.with_open(|open| {
-            open.start(state).map(|()| open.checkouts.submit(request, recipient))
-        })??;
-        state.submitted.notify_one();
-        Ok(ticket)
+        checkouts::check_limits(features, wait_ms)?;
+        let options = CheckoutOptions { wait_ms, build_date: self.settings.build_date.clone() };
+        // The lock keeps the result from being delivered before its recipient is known.
+        state.with_open(|open| {
+            open.start(state)?;
+            let ticket = open.client.submit(tenant, features, options)?;
+            open.checkouts.insert(ticket, recipient);
+            Ok(ticket)
+        })?
     }
 
     pub(crate) fn state(&self) -> Result<&Arc<EmbeddedClientState>, SdkError> {
@@ -291,7 +291,6 @@ impl EmbeddedClientState {
             open: Mutex::new(Some(open)),
             closing: Mutex::default(),
             is_used: AtomicBool::new(false),
-            submitted: Notify::new(),
             events,
         }))
     }
@@ -349,13 +348,13 @@ impl OpenClient {
         state.is_used.store(true, Ordering::Relaxed);
         let (stop, stopped) = oneshot::channel();
         let runtime = Arc::clone(&self.runtime);
-        let state = Arc::clone(state);
+        let events = Arc::clone(&state.events);
         let handle = spawn_without_signals("lh-io", move || {
-            log::redirect_to(Arc::clone(&state.events));
-            runtime.spawn(checkouts::run(state));
+            log::redirect_to(events);
             // This drives all spawned tasks until `stop` is dropped.
             let _ = runtime.block_on(stopped);
         })?;
+        self.client.set_sink(Arc::clone(state) as _);
         self.thread = Some(IoThread { handle, stop });
         Ok(())
     }

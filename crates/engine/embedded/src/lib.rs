@@ -11,7 +11,8 @@
 //! ```
 //!
 //! * The thread `lh-io` never runs code of the engine, so a slow engine delays no renewal.
-//! * That thread blocks all signals, and the SDK installs no signal handler.
+//! * That thread blocks all signals, and the SDK installs no signal handler unless
+//!   [`intercept_sigterm`] is called.
 //! * After `fork`, the child can't use or check in the parent's licenses. It opens its own client,
 //!   unless the parent never used this one. Then the client starts anew in the child.
 
@@ -24,18 +25,20 @@ mod log;
 mod pending;
 mod process;
 mod settings;
+mod sigterm;
 
-pub use checkouts::CheckoutTicket;
 pub use client::EmbeddedClient;
 pub use error::SdkError;
 pub use events::{ClientEvent, EventQueue, Severity};
 pub use leasehold_client::{
-    ClientStatus, ClusterCheck, Deadlines, Denial, Endpoint, PolicyRule, Reason, Usage,
+    CheckoutTicket, ClientStatus, ClusterCheck, Deadlines, Denial, Endpoint, PolicyRule, Reason,
+    Usage,
 };
 pub use license::License;
 pub use pending::PendingResult;
 pub use process::{ProcessLocal, locked, spawn_without_signals};
 pub use settings::ClientSettings;
+pub use sigterm::{close_at_sigterm, intercept_sigterm, park_if_terminating};
 
 /// The name of a denial reason as the documentation spells it, such as `EXHAUSTED`.
 #[must_use]

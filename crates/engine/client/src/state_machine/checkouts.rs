@@ -231,7 +231,7 @@ impl ClientMachine {
 fn checkout_item(session: &Session, request_id: [u8; 16], wait_ms: u64) -> v1::CheckoutItem {
     v1::CheckoutItem {
         request_id: request_id.to_vec().into(),
-        lines: session.terms.lines.clone(),
+        lines: session.terms.lines.to_vec(),
         wait_ms,
         engine_build_date: session.terms.build_date.clone(),
         tenant: session.terms.tenant.clone(),

@@ -52,7 +52,7 @@ impl ClientMachine {
                 asking.last_denial = Some(denial);
             }
             SessionStage::Asking(asking) if verdict == CheckoutVerdict::DeniedEverywhere => {
-                if denial.is_shortage()
+                if (denial.is_shortage() || (asking.may_overtake_checkin && is_node_limit(&denial)))
                     && let Some(at_ms) = self.returning_units.next_attempt_ms(now_ms, asking)
                 {
                     asking.next_try_ms = at_ms;
@@ -94,7 +94,7 @@ impl ClientMachine {
     ) -> CheckoutVerdict {
         let verdict = verdict::for_checkout(denial.reason);
         let Some(session) = self.sessions.get_mut(&key) else { return verdict };
-        let is_node_limit = denial.reason == v1::Reason::Quota && denial.rule().is_none();
+        let is_node_limit = is_node_limit(denial);
         let SessionStage::Asking(asking) = &mut session.stage else {
             return if is_node_limit { CheckoutVerdict::TryOtherNode } else { verdict };
         };
@@ -114,6 +114,10 @@ impl ClientMachine {
         };
         if candidates.any(may_grant) { CheckoutVerdict::TryOtherNode } else { verdict }
     }
+}
+
+fn is_node_limit(denial: &Denial) -> bool {
+    denial.reason == v1::Reason::Quota && denial.rule().is_none()
 }
 
 fn is_definite(denial: &Denial) -> bool {

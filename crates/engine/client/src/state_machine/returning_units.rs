@@ -5,9 +5,11 @@
 //! * A check-in at the client's first node frees its units where the next checkout goes. But they are
 //!   two requests, which may arrive in either order. One more attempt is enough.
 //! * At any other node, and after a move or a failure, the units take a detour through the leader.
+//!
+//! A checkout of other features can't need those units, so it is sent ahead of the check-in.
 
 use super::session::{AskingStage, EndingStage};
-use super::{CheckoutKey, CheckoutTerms, ClientMachine};
+use super::{CheckoutKey, CheckoutTerms, ClientMachine, OutgoingRpc, RpcItems};
 
 /// How long units may still be on their way after a check-in's attempt. That covers two commits
 /// between distant sites, and the pause between two recalls.
@@ -31,8 +33,34 @@ impl ClientMachine {
     /// Whether the newest call that has ended is not checked in yet, and has one of these features.
     pub(super) fn may_overtake_checkin(&self, terms: &CheckoutTerms) -> bool {
         let ended = self.returning_units.last_ended.and_then(|key| self.sessions.get(&key));
-        let is_wanted = |feature: &str| terms.lines.iter().any(|line| line.feature == feature);
-        ended.is_some_and(|ended| ended.terms.lines.iter().any(|line| is_wanted(&line.feature)))
+        ended.is_some_and(|ended| ended.terms.shares_feature_with(terms))
+    }
+
+    /// If a lone checkout would wait behind a lone check-in whose units it can't need, takes its request.
+    /// In larger batches, the order makes little difference.
+    pub fn take_call_to_send_ahead(&mut self) -> Option<OutgoingRpc> {
+        let [checkin, checkout] = &self.outgoing_rpcs[..] else { return None };
+        let (RpcItems::Checkin(_), RpcItems::Checkout(_)) = (&checkin.items, &checkout.items)
+        else {
+            return None;
+        };
+        let only_key = |rpc: &OutgoingRpc| match self.in_flight.get(&rpc.id)?.keys[..] {
+            [key] => Some(key),
+            _ => None,
+        };
+        let (ended, new) = (only_key(checkin)?, only_key(checkout)?);
+        if self.sessions.get(&ended)?.terms.shares_feature_with(&self.sessions.get(&new)?.terms) {
+            return None;
+        }
+        // A node's limit for the units of one client covers all features.
+        self.asking_stage(new)?.may_overtake_checkin = true;
+        self.outgoing_rpcs.pop()
+    }
+}
+
+impl CheckoutTerms {
+    fn shares_feature_with(&self, other: &Self) -> bool {
+        self.lines.iter().any(|line| other.lines.iter().any(|other| other.feature == line.feature))
     }
 }
 

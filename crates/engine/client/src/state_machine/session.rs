@@ -24,7 +24,7 @@ use crate::usage::Unreported;
 #[derive(Clone, Debug, Default)]
 pub struct CheckoutTerms {
     /// The requested features, each with its number of units.
-    pub lines: Vec<CheckoutLine>,
+    pub lines: Arc<[CheckoutLine]>,
     /// How long the request may wait in a node's queue for units to become free.
     pub wait_ms: u64,
     /// When the engine's software was built: `YYYY-MM-DD`, or empty.

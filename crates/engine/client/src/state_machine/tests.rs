@@ -44,7 +44,7 @@ fn machine_with_nodes(nodes: usize) -> ClientMachine {
 
 fn checkout_request() -> CheckoutTerms {
     let line = CheckoutLine { feature: "asr.tier1".to_owned(), units: 1 };
-    CheckoutTerms { lines: vec![line], ..CheckoutTerms::default() }
+    CheckoutTerms { lines: [line].into(), ..CheckoutTerms::default() }
 }
 
 fn granted(receipt: &str) -> RpcAnswers {

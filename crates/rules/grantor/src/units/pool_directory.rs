@@ -14,6 +14,7 @@ use leasehold_ledger::{AwayPolicy, Catalog, NotServedReason, PoolSpec, SetRecord
 use leasehold_messages::{Denial, DenialKind, FeatureUnits};
 use leasehold_types::entitlement::{Date, SetKind};
 use leasehold_types::limits::LINES_PER_RECEIPT_MAX;
+use smallvec::SmallVec;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PoolDirectory {
@@ -195,7 +196,7 @@ impl PoolDirectory {
             }
             // Add up the largest pools until they have enough units or the receipt is full.
             let open = self.open_candidates(&line.feature, engine_build);
-            let mut sizes: Vec<u64> =
+            let mut sizes: SmallVec<u64, 4> =
                 open.map(|candidate| candidate.entitled_units.get()).collect();
             sizes.sort_by_key(|size| std::cmp::Reverse(*size));
             let mut total = 0_u64;
@@ -208,10 +209,11 @@ impl PoolDirectory {
                 pools_used += 1;
             }
             receipt_lines_left -= pools_used;
-            let feature = Some(line.feature.clone());
-            let not_entitled =
-                Denial { feature, units_entitled: total, ..DenialKind::NotEntitled.into() };
-            (total < line.units).then_some(not_entitled)
+            (total < line.units).then(|| Denial {
+                feature: Some(line.feature.clone()),
+                units_entitled: total,
+                ..DenialKind::NotEntitled.into()
+            })
         })
     }
 

@@ -80,7 +80,11 @@ impl<Timer> LicenseClient<Timer> for PlainClient {
         let request_id = self.first_request_id.wrapping_add(self.last_number.into());
         let request_id = request_id.to_be_bytes().to_vec().into();
         let call = PlainCall {
-            item: v1::CheckoutItem { request_id, lines: terms.lines, ..Default::default() },
+            item: v1::CheckoutItem {
+                request_id,
+                lines: terms.lines.to_vec(),
+                ..Default::default()
+            },
             patient_until_ms: now_ms + terms.wait_ms,
             license: None,
             has_ended: false,

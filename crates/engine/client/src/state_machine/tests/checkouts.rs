@@ -16,7 +16,7 @@ fn items(call: &OutgoingRpc) -> &[v1::CheckoutItem] {
 fn only_equal_checkouts_without_a_wait_share_a_request() {
     let mut machine = machine_with_nodes(1);
     let voice = CheckoutLine { feature: "tts.chris".to_owned(), units: 1 };
-    let other = CheckoutTerms { lines: vec![voice], ..checkout_request() };
+    let other = CheckoutTerms { lines: [voice].into(), ..checkout_request() };
     let requests = [checkout_request(), other, waiting_request(500), waiting_request(500)];
     let keys = requests.into_iter().chain([checkout_request()]);
     let keys: Vec<_> = keys.map(|terms| machine.checkout(0, terms).unwrap()).collect();
@@ -33,6 +33,29 @@ fn only_equal_checkouts_without_a_wait_share_a_request() {
     let checkin = only_call(&mut machine);
     let receipts: Vec<_> = checkins(&checkin).iter().map(|item| &item.receipt[..]).collect();
     assert_eq!(receipts, [&b"last"[..], b"first"]);
+}
+
+#[test]
+fn a_checkout_goes_ahead_of_a_check_in_unless_it_may_need_its_units() {
+    for (feature, goes_ahead) in [("asr.tier1", false), ("tts.chris", true)] {
+        let mut machine = machine_with_nodes(1);
+        let ended = machine.checkout(0, checkout_request()).unwrap();
+        let call = only_call(&mut machine);
+        machine.on_call_ended(1, call.id, Ok(granted("first")));
+        take_calls(&mut machine);
+        machine.depart(2, ended);
+        let lines = [CheckoutLine { feature: feature.to_owned(), units: 1 }].into();
+        machine.checkout(2, CheckoutTerms { lines, ..checkout_request() });
+        let ahead = machine.take_call_to_send_ahead();
+        assert_eq!(ahead.is_some(), goes_ahead);
+
+        // The units that are not checked in yet may fill the node's limit for this client.
+        let Some(ahead) = ahead else { continue };
+        assert_eq!(checkins(&only_call(&mut machine)).len(), 1);
+        machine.on_call_ended(3, ahead.id, Ok(checkout_denied(Reason::Quota)));
+        machine.tick(100);
+        assert_eq!(request_id(&only_call(&mut machine)), request_id(&ahead));
+    }
 }
 
 #[test]

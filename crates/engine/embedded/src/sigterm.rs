@@ -1,0 +1,121 @@
+//! Closes clients before the default action of SIGTERM kills the process, so that their work is billed.
+//!
+//! A native handler takes the place of the default action, and wakes a thread. That thread closes the
+//! clients, and lets the same signal kill the process. It needs nothing from the host, so this works while
+//! an interpreter is busy. A handler that the program sets replaces this one.
+//!
+//! The caller must keep `fork` and changes of handlers from running beside these functions, as Python's
+//! GIL does.
+
+#![allow(unsafe_code, reason = "only the C library knows about signal handlers")]
+
+use std::ffi::{c_int, c_void};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicPtr, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+use std::{mem, ptr, thread};
+
+use crate::{EmbeddedClient, locked, spawn_without_signals};
+
+/// Enough to fail over to another node, and half of the time that `docker stop` allows.
+const CLOSE_TIMEOUT_S: u32 = 5;
+
+static CLIENTS: Mutex<Vec<Weak<EmbeddedClient>>> = Mutex::new(Vec::new());
+/// The process that has the thread. A forked child inherits only the handler.
+static OWNER: AtomicI32 = AtomicI32::new(0);
+/// Wakes that thread. It is never freed.
+static ARRIVED: AtomicPtr<libc::sem_t> = AtomicPtr::new(ptr::null_mut());
+static IS_TERMINATING: AtomicBool = AtomicBool::new(false);
+
+/// Adds a client to those that [`intercept_sigterm`] closes.
+pub fn close_at_sigterm(client: &Arc<EmbeddedClient>) {
+    let mut clients = locked(&CLIENTS);
+    clients.retain(|client| client.strong_count() > 0);
+    clients.push(Arc::downgrade(client));
+}
+
+/// Installs the handler, if SIGTERM has its default action. That does not kill PID 1, which is left alone.
+pub fn intercept_sigterm() {
+    let process = rustix::process::getpid().as_raw_pid();
+    if process == 1 || (OWNER.load(Ordering::Acquire) != process && !start_thread(process)) {
+        return;
+    }
+    // SAFETY: zeros are a valid `sigaction`, and the handler calls only async-signal-safe functions.
+    unsafe {
+        let mut action: libc::sigaction = mem::zeroed();
+        libc::sigaction(libc::SIGTERM, ptr::null(), &raw mut action);
+        if action.sa_sigaction == libc::SIG_DFL {
+            action.sa_sigaction = on_sigterm as *const () as usize;
+            // Go's runtime, in a library of the same process, requires `SA_ONSTACK`.
+            action.sa_flags = libc::SA_SIGINFO | libc::SA_RESTART | libc::SA_ONSTACK;
+            libc::sigaction(libc::SIGTERM, &raw const action, ptr::null_mut());
+        }
+    }
+}
+
+/// Never returns once SIGTERM closes the clients, so that the program sees no error of that.
+pub fn park_if_terminating() {
+    while IS_TERMINATING.load(Ordering::Acquire) {
+        thread::park();
+    }
+}
+
+fn start_thread(process: libc::pid_t) -> bool {
+    // SAFETY: zeros are valid memory for `sem_init`, which can't fail with these arguments.
+    unsafe {
+        let arrived = Box::into_raw(Box::new(mem::zeroed()));
+        libc::sem_init(arrived, 0, 0);
+        ARRIVED.store(arrived, Ordering::Release);
+    }
+    let is_started = spawn_without_signals("lh-sigterm", close_when_signaled).is_ok();
+    if is_started {
+        OWNER.store(process, Ordering::Release);
+    }
+    is_started
+}
+
+fn close_when_signaled() {
+    // SAFETY: `start_thread` has initialized the semaphore.
+    while unsafe { libc::sem_wait(ARRIVED.load(Ordering::Acquire)) } != 0 {}
+    IS_TERMINATING.store(true, Ordering::Release);
+    let clients: Vec<_> = locked(&CLIENTS).iter().filter_map(Weak::upgrade).collect();
+    // In parallel, so that the timeouts don't add up.
+    thread::scope(|scope| {
+        for client in &clients {
+            let close = || drop(client.close(Duration::from_secs(CLOSE_TIMEOUT_S.into())));
+            if thread::Builder::new().spawn_scoped(scope, close).is_err() {
+                close();
+            }
+        }
+    });
+    end_process();
+}
+
+extern "C" fn on_sigterm(_: c_int, info: *mut libc::siginfo_t, _: *mut c_void) {
+    // SAFETY: the kernel passes a valid `info`, and `OWNER` is set after the semaphore is initialized.
+    unsafe {
+        let process = libc::getpid();
+        if OWNER.load(Ordering::Acquire) != process {
+            return end_process();
+        }
+        libc::sem_post(ARRIVED.load(Ordering::Acquire));
+        // A program that kills itself does not expect to go on. The wait has a limit, because this thread
+        // may hold a lock that closing needs.
+        if (*info).si_pid() == process {
+            libc::sleep(CLOSE_TIMEOUT_S + 1);
+            end_process();
+        }
+    }
+}
+
+fn end_process() {
+    // SAFETY: these functions are async-signal-safe, and `signals` is initialized before it is read.
+    unsafe {
+        let mut signals = mem::zeroed();
+        libc::sigemptyset(&raw mut signals);
+        libc::sigaddset(&raw mut signals, libc::SIGTERM);
+        libc::signal(libc::SIGTERM, libc::SIG_DFL);
+        libc::pthread_sigmask(libc::SIG_UNBLOCK, &raw const signals, ptr::null_mut());
+        libc::raise(libc::SIGTERM);
+    }
+}
