@@ -101,12 +101,10 @@ public final class Runner {
                 return it.asking + " " + it.valid + " " + it.lapsed + " " + it.ending;
             case "flush": client.flush(WAIT); break;
             case "close": client.close(WAIT); break;
-            case "crowd": crowd(Integer.parseInt(words[1])); break;
+            case "crowd": crowd(Integer.parseInt(words[1]), 1); break;
             case "fork": new ProcessBuilder("true").start().waitFor(); break;
             case "time-calls":
-                for (int left = Integer.parseInt(words[1]); left > 0; left--) {
-                    call();
-                }
+                crowd(Integer.parseInt(words[2]), Integer.parseInt(words[1]));
                 return System.nanoTime() - began;
             case "time-valid":
                 for (int left = Integer.parseInt(words[2]); left > 0; left--) {
@@ -149,12 +147,12 @@ public final class Runner {
     }
 
     /** Half way, the licenses of the first calls are collected, which frees their memory. */
-    private void crowd(int size) throws Exception {
+    private void crowd(int size, int times) throws Exception {
         List<FutureTask<Void>> calls = new ArrayList<>();
         for (int at = 0; at < size; at++) {
-            calls.add(new FutureTask<>(this::call));
+            calls.add(new FutureTask<>(() -> call(times)));
             new Thread(calls.get(at)).start();
-            if (at == size / 2) {
+            if (at == size / 2 && times == 1) {
                 calls.get(0).get();
                 System.gc();
             }
@@ -164,10 +162,12 @@ public final class Runner {
         }
     }
 
-    private Void call() throws LeaseholdException {
-        License license = client.checkout("asr.tier1");
-        license.reportRecognitions("asr.tier1", 1);
-        license.closeAndWait(WAIT);
+    private Void call(int times) throws LeaseholdException {
+        for (int left = times; left > 0; left--) {
+            License license = client.checkout("asr.tier1");
+            license.reportRecognitions("asr.tier1", 1);
+            license.closeAndWait(WAIT);
+        }
         return null;
     }
 

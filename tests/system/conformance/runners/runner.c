@@ -184,19 +184,22 @@ static lh_status answer(call *it, lh_error *error) {
     return error->status;
 }
 
-static void *make_call(void *unused) {
+static void *make_calls(void *times) {
     lh_line line = {"asr.tier1", 1};
     lh_license *license;
-    assert(lh_checkout(client, &line, 1, 0, &license, NULL) == LH_OK);
-    assert(lh_license_report(license, line.feature, 1, 0, 0, NULL) == LH_OK);
-    assert(lh_license_checkin_wait(license, WAIT_MS, NULL) == LH_OK);
-    lh_license_free(license);
+    for (int left = *(int *)times; left > 0; left--) {
+        assert(lh_checkout(client, &line, 1, 0, &license, NULL) == LH_OK);
+        assert(lh_license_report(license, line.feature, 1, 0, 0, NULL) == LH_OK);
+        assert(lh_license_checkin_wait(license, WAIT_MS, NULL) == LH_OK);
+        lh_license_free(license);
+    }
     return NULL;
 }
 
-static void crowd(int size) {
+static void crowd(int size, int times) {
     pthread_t *threads = calloc(size, sizeof *threads);
-    for (int at = 0; at < size; at++) assert(!pthread_create(&threads[at], NULL, make_call, NULL));
+    for (int at = 0; at < size; at++)
+        assert(!pthread_create(&threads[at], NULL, make_calls, &times));
     for (int at = 0; at < size; at++) pthread_join(threads[at], NULL);
     free(threads);
 }
@@ -253,7 +256,7 @@ static bool print_answer(char **words) {
         printf("%d %d %d %d\n", (int)it.asking, (int)it.valid, (int)it.lapsed, (int)it.ending);
     } else if (IS("time-calls")) {
         int64_t began = now_ns();
-        for (int left = atoi(words[1]); left > 0; left--) make_call(NULL);
+        crowd(atoi(words[2]), atoi(words[1]));
         printf("%" PRId64 "\n", now_ns() - began);
     } else if (IS("time-valid")) {
         lh_license *license = named(words[1])->license;
@@ -271,7 +274,7 @@ static lh_status act(char **words, lh_error *error) {
     if (IS("open")) return open_client(words, error);
     if (IS("flush")) return lh_client_flush(client, WAIT_MS, error);
     if (IS("close")) return lh_client_close(client, WAIT_MS, error);
-    if (IS("crowd")) return crowd(atoi(words[1])), LH_OK;
+    if (IS("crowd")) return crowd(atoi(words[1]), 1), LH_OK;
     call *it = named(words[1]);
     if (IS("start")) return check_out(it, words[2], words[3], false, error);
     if (IS("answer")) return answer(it, error);

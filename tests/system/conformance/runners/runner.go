@@ -76,11 +76,11 @@ func execute(command string, words []string) (any, error) {
 	case "close":
 		return "ok", client.Shutdown(ctx)
 	case "crowd":
-		return "ok", crowd(ctx, number(words[0]))
+		return "ok", crowd(ctx, number(words[0]), 1)
 	case "fork":
 		return "ok", exec.Command("true").Run()
 	case "time-calls":
-		return timed(number(words[0]), func() error { return makeCall(ctx) })
+		return timed(1, func() error { return crowd(ctx, number(words[1]), number(words[0])) })
 	}
 	return calls[words[0]].execute(ctx, command, words[1:])
 }
@@ -162,10 +162,13 @@ func start(words []string) {
 	}(client)
 }
 
-func crowd(ctx context.Context, size uint64) error {
+func crowd(ctx context.Context, size, times uint64) error {
 	results := make(chan error, size)
 	for left := size; left > 0; left-- {
-		go func() { results <- makeCall(ctx) }()
+		go func() {
+			_, err := timed(times, func() error { return makeCall(ctx) })
+			results <- err
+		}()
 	}
 	for left := size; left > 0; left-- {
 		if err := <-results; err != nil {

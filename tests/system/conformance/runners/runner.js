@@ -17,6 +17,13 @@ async function call() {
   await license.checkinAndWait(60000);
 }
 
+async function crowd(callers, times) {
+  const caller = async () => {
+    for (let left = times; left > 0; left--) await call();
+  };
+  await Promise.all(Array.from({ length: callers }, caller));
+}
+
 async function timed(work) {
   const began = process.hrtime.bigint();
   await work();
@@ -70,12 +77,9 @@ const commands = {
   counts: () => Object.values(client.counts()).join(' '),
   flush: () => client.flush(60000),
   close: () => client.close(60000),
-  crowd: async (calls) => void (await Promise.all(Array.from({ length: Number(calls) }, call))),
+  crowd: (callers) => crowd(Number(callers), 1),
   fork: () => void execFileSync('true'),
-  'time-calls': (times) =>
-    timed(async () => {
-      for (let left = Number(times); left > 0; left--) await call();
-    }),
+  'time-calls': (times, callers) => timed(() => crowd(Number(callers), Number(times))),
   'time-valid': (name, times) =>
     timed(() => {
       const license = licenses.get(name);

@@ -112,17 +112,18 @@ class Engine:
     def close(self):
         return self.client.close(WAIT)
 
-    async def crowd(self, calls):
+    async def crowd(self, callers, times=1):
         if self.is_async:
-            await asyncio.gather(*(self.call() for _ in range(int(calls))))
+            await asyncio.gather(*(self.call(times) for _ in range(int(callers))))
             return
-        with ThreadPoolExecutor(int(calls)) as threads:
-            list(threads.map(lambda _: asyncio.run(self.call()), range(int(calls))))
+        with ThreadPoolExecutor(int(callers)) as threads:
+            list(threads.map(lambda _: asyncio.run(self.call(times)), range(int(callers))))
 
-    async def call(self):
-        license = await done(self.client.checkout("asr.tier1"))
-        license.report("asr.tier1", recognitions=1)
-        await done(license.checkin_and_wait(WAIT))
+    async def call(self, times):
+        for _ in range(times):
+            license = await done(self.client.checkout("asr.tier1"))
+            license.report("asr.tier1", recognitions=1)
+            await done(license.checkin_and_wait(WAIT))
 
     def fork(self, name):
         if child := os.fork():
@@ -139,10 +140,9 @@ class Engine:
             os._exit(0)
         os._exit(1)
 
-    async def time_calls(self, times):
+    async def time_calls(self, times, callers):
         began = time.perf_counter_ns()
-        for _ in range(int(times)):
-            await self.call()
+        await self.crowd(callers, int(times))
         return time.perf_counter_ns() - began
 
     def time_valid(self, name, times):

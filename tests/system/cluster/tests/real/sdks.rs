@@ -138,22 +138,25 @@ async fn what_each_sdk_costs() {
     let mut cluster =
         Cluster::start(ClusterSettings::standard(), 1, &[("asr.tier1", 2 * HELD_LICENSES)]).await;
     let mut runners = RUNNERS.map(|name| open_runner(name, &mut cluster, &[1]));
-    let mut measurements = RUNNERS.map(|_| (Vec::new(), Vec::new()));
+    let mut measurements = RUNNERS.map(|_| (Vec::new(), Vec::new(), Vec::new()));
     for _ in 0..7 {
-        for (runner, (call_times_us, check_times_ns)) in runners.iter_mut().zip(&mut measurements) {
+        for (runner, (call_times_us, rates, check_times_ns)) in
+            runners.iter_mut().zip(&mut measurements)
+        {
             expect_response(runner, "checkout timed asr.tier1=1", "granted");
             let mut measure_ns =
                 |command: &str| runner.execute(command).unwrap().parse::<u64>().unwrap();
-            call_times_us.push(measure_ns("time-calls 500") / 500_000);
+            call_times_us.push(measure_ns("time-calls 500 1") / 500_000);
+            rates.push(6_400 * 1_000_000_000 / measure_ns("time-calls 100 64"));
             check_times_ns.push(measure_ns("time-valid timed 1000000") / 1_000_000);
             expect_response(runner, "checkin-wait timed", "ok");
         }
     }
     println!(
-        "| SDK | checkout, report and check-in | is the license valid? | memory of the process | more for each license |"
+        "| SDK | checkout, report and check-in | calls a second, with 64 callers | is the license valid? | memory of the process | more for each license |"
     );
-    println!("|---|--:|--:|--:|--:|");
-    for ((name, mut runner), (mut call_times_us, mut check_times_ns)) in
+    println!("|---|--:|--:|--:|--:|--:|");
+    for ((name, mut runner), (mut call_times_us, mut rates, mut check_times_ns)) in
         RUNNERS.into_iter().zip(runners).zip(measurements)
     {
         let resident_kib = runner.resident_kib().unwrap();
@@ -163,10 +166,12 @@ async fn what_each_sdk_costs() {
         let bytes_per_license =
             runner.resident_kib().unwrap().saturating_sub(resident_kib) * 1_024 / HELD_LICENSES;
         call_times_us.sort_unstable();
+        rates.sort_unstable();
         check_times_ns.sort_unstable();
         println!(
-            "| {name} | {} µs | {} ns | {} MiB | {bytes_per_license} bytes |",
+            "| {name} | {} µs | {} | {} ns | {} MiB | {bytes_per_license} bytes |",
             call_times_us[3],
+            rates[3],
             check_times_ns[3],
             resident_kib / 1_024
         );

@@ -115,18 +115,12 @@ impl RunnerEngine {
             }
             ["flush"] => assert!(self.client().try_flush().await),
             ["close"] => self.close().await,
-            ["crowd", calls] => {
-                let calls: JoinSet<()> =
-                    (0..parse_number(calls)).map(|_| make_call(self.client())).collect();
-                calls.join_all().await;
-            }
+            ["crowd", callers] => self.crowd(callers, "1").await,
             // For a language without `fork`, the suite only requires starting some program.
             ["fork", _] => assert!(std::process::Command::new("true").status().unwrap().success()),
-            ["time-calls", times] => {
+            ["time-calls", times, callers] => {
                 let started_at = Instant::now();
-                for _ in 0..parse_number(times) {
-                    make_call(self.client()).await;
-                }
+                self.crowd(callers, times).await;
                 return Some(started_at.elapsed().as_nanos().to_string());
             }
             ["time-valid", name, times] => {
@@ -138,6 +132,12 @@ impl RunnerEngine {
             _ => return Some("unknown command".to_owned()),
         }
         None
+    }
+
+    async fn crowd(&self, callers: &str, times: &str) {
+        let callers =
+            (0..parse_number(callers)).map(|_| make_calls(self.client(), parse_number(times)));
+        callers.collect::<JoinSet<()>>().join_all().await;
     }
 
     fn connect(&self, config: &ClientConfig) -> Result<Client, Box<dyn Error>> {
@@ -236,10 +236,12 @@ fn describe_denial(denial: Denial) -> String {
 }
 
 /// Simulates one phone call: a checkout, one recognition, and the check-in.
-async fn make_call(client: Client) {
-    let guard = client.checkout(&[("asr.tier1", 1)]).await.unwrap();
-    guard.usage("asr.tier1", Usage { recognitions: 1, ..Usage::default() });
-    guard.checkin().await.unwrap();
+async fn make_calls(client: Client, times: u64) {
+    for _ in 0..times {
+        let guard = client.checkout(&[("asr.tier1", 1)]).await.unwrap();
+        guard.usage("asr.tier1", Usage { recognitions: 1, ..Usage::default() });
+        guard.checkin().await.unwrap();
+    }
 }
 
 /// `nodes` has the form `HOST:PORT@SITE,...`. `files` is empty, or the CA, certificate and key.
