@@ -11,7 +11,7 @@
 
 use std::ffi::{c_int, c_void};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicPtr, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, Weak, mpsc};
 use std::time::Duration;
 use std::{mem, ptr, thread};
 
@@ -42,9 +42,8 @@ pub fn intercept_sigterm() {
     }
     // SAFETY: zeros are a valid `sigaction`, and the handler calls only async-signal-safe functions.
     unsafe {
-        let mut action: libc::sigaction = mem::zeroed();
-        libc::sigaction(libc::SIGTERM, ptr::null(), &raw mut action);
-        if action.sa_sigaction == libc::SIG_DFL {
+        if current_handler() == libc::SIG_DFL {
+            let mut action: libc::sigaction = mem::zeroed();
             action.sa_sigaction = on_sigterm as *const () as usize;
             // Go's runtime, in a library of the same process, requires `SA_ONSTACK`.
             action.sa_flags = libc::SA_SIGINFO | libc::SA_RESTART | libc::SA_ONSTACK;
@@ -57,6 +56,15 @@ pub fn intercept_sigterm() {
 pub fn park_if_terminating() {
     while IS_TERMINATING.load(Ordering::Acquire) {
         thread::park();
+    }
+}
+
+fn current_handler() -> libc::sighandler_t {
+    // SAFETY: zeros are a valid `sigaction`, and the call only reads the action into it.
+    unsafe {
+        let mut action: libc::sigaction = mem::zeroed();
+        libc::sigaction(libc::SIGTERM, ptr::null(), &raw mut action);
+        action.sa_sigaction
     }
 }
 
@@ -79,19 +87,23 @@ fn close_when_signaled() {
     while unsafe { libc::sem_wait(ARRIVED.load(Ordering::Acquire)) } != 0 {}
     IS_TERMINATING.store(true, Ordering::Release);
     let clients: Vec<_> = locked(&CLIENTS).iter().filter_map(Weak::upgrade).collect();
-    // In parallel, so that the timeouts don't add up.
-    thread::scope(|scope| {
-        for client in &clients {
-            let close = || drop(client.close(Duration::from_secs(CLOSE_TIMEOUT_S.into())));
-            if thread::Builder::new().spawn_scoped(scope, close).is_err() {
-                close();
-            }
-        }
-    });
+    // Each client gets a thread, so that one deadline holds, even if the program is closing a client itself.
+    let timeout = Duration::from_secs(CLOSE_TIMEOUT_S.into());
+    let (closing, all_closed) = mpsc::channel::<!>();
+    for client in clients {
+        let closing = closing.clone();
+        let _ = spawn_without_signals("lh-close", move || drop((client.close(timeout), closing)));
+    }
+    drop(closing);
+    let _ = all_closed.recv_timeout(timeout);
     end_process();
 }
 
 extern "C" fn on_sigterm(_: c_int, info: *mut libc::siginfo_t, _: *mut c_void) {
+    // Some libraries call the handler that theirs has replaced. Then the program decides when it ends.
+    if current_handler() != on_sigterm as *const () as usize {
+        return;
+    }
     // SAFETY: the kernel passes a valid `info`, and `OWNER` is set after the semaphore is initialized.
     unsafe {
         let process = libc::getpid();

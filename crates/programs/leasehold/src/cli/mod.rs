@@ -226,8 +226,10 @@ pub fn main() -> ExitCode {
 }
 
 fn run(arguments: CliArguments) -> Result<ExitCode, Failure> {
-    if matches!(arguments.command, CliCommand::Run(_)) && !run::is_supervisor() {
-        return Ok(run::launch()?);
+    if let CliCommand::Run(arguments) = &arguments.command
+        && let Some(result) = run::run_unless_supervisor(arguments)
+    {
+        return Ok(result?);
     }
     let runtime =
         leasehold_transport::build_runtime().context("the async runtime can't be started")?;

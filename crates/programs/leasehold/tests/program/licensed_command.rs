@@ -136,12 +136,24 @@ fn the_job_is_killed_if_its_supervisor_is() {
 }
 
 #[test]
+fn the_command_is_killed_if_launcher_and_supervisor_are() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = DevelopmentNode::start(folder.path(), &["--features", "cpa=1"]);
+    let script = "trap '' TERM; read -r _ _ _ launcher _ < /proc/$PPID/stat
+        kill -KILL $launcher $PPID; exec sh -c 'sleep 5 >&- 2>&-; echo survived'";
+    let output = licensed(&node, &[], script).output().unwrap();
+    assert_eq!((output.status.code(), &output.stdout[..]), (None, &b""[..]));
+}
+
+#[test]
 #[ignore = "waits until a license expires: make system-test"]
 fn a_job_that_ignores_its_eviction_is_killed_before_its_unit_is_free() {
     let folder = tempfile::tempdir().unwrap();
     let node = DevelopmentNode::start(folder.path(), &["--features", "cpa=1"]);
-    let script = "trap '' TERM; setsid sh -c 'echo $$; exec sleep 100'; true";
-    let (holder, mut lines) = start_with_output(&mut licensed(&node, &[], script));
+    // It also fills the pipe of its errors, which the test never reads.
+    let script = "trap '' TERM; setsid sh -c 'echo $$; exec yes >&2'; true";
+    let (holder, mut lines) =
+        start_with_output(licensed(&node, &[], script).stderr(Stdio::piped()));
     let engine = lines.next().unwrap().unwrap();
     evict(&node);
     let mut successor = licensed(&node, &["--wait-ms=90000"], &format!("[ ! -e /proc/{engine} ]"));
@@ -156,8 +168,10 @@ fn a_background_process_keeps_the_license_and_a_daemon_does_not() {
     for (script, notice) in [("cat", "is held for cat"), ("setsid cat", "without a license: cat")] {
         let mut command = licensed(&node, &[], &format!("exec 3<&0; {script} <&3 &"));
         let (mut holder, mut lines) = start_with_output(command.stderr(Stdio::piped()));
-        let printed = BufReader::new(holder.stderr.as_mut().unwrap()).lines().next();
-        assert!(printed.unwrap().unwrap().contains(notice));
+        let mut printed =
+            BufReader::new(holder.stderr.as_mut().unwrap()).lines().map(Result::unwrap);
+        let printed = printed.find(|line| line.contains("the command has ended")).unwrap();
+        assert!(printed.contains(notice), "{printed}");
         let mut input = holder.stdin.take().unwrap();
         if script == "cat" {
             assert_eq!(licensed(&node, &[], "true").status().unwrap().code(), Some(75));

@@ -9,19 +9,17 @@
 //!   session is a *daemon*, such as `ssh-agent`, which would hold the license for ever.
 
 use std::collections::BTreeSet;
-use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::process::{Command, ExitStatus};
+use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
-use rustix::io::Errno;
 use rustix::process::{Pid, RawPid, Signal, getpid, kill_process, setsid};
 
-use super::processes;
-use super::signals::{PIPE_VARIABLE, ReceivedSignal, STOPS};
-use crate::cli::print::print_notice;
+use super::notices::queue_notice;
+use super::signals::{ReceivedSignal, STOPS};
+use super::{exec, processes};
 
 /// How long the orphans of a command that has ended without a stop are left alone. A Ctrl-C may still be on
 /// its way from the launcher, and a new daemon may not have left the session yet.
@@ -44,25 +42,15 @@ pub(super) struct Job {
 }
 
 impl Job {
-    pub(super) fn start(program: &OsStr, words: &[OsString], work: &Path) -> io::Result<Self> {
+    pub(super) fn start(work_pipe: &Path) -> io::Result<Self> {
         processes::become_subreaper();
         let (group, session) = (processes::group(getpid()), processes::session(getpid()));
-        let spawn = |command: &mut Command| {
-            command.args(words).env("LEASEHOLD_WORK", work).env_remove(PIPE_VARIABLE).spawn()
-        };
-        let child = match spawn(&mut Command::new(program)) {
-            // A script without `#!`, which `execvp` would give to the shell.
-            Err(error) if Errno::from_io_error(&error) == Some(Errno::NOEXEC) => {
-                let mut shell = Command::new("/bin/sh");
-                spawn(shell.args(["-c", r#"exec "$0" "$@""#]).arg(program)).map_err(|_| error)
-            }
-            result => result,
-        }?;
+        let command = exec::spawn_command(work_pipe)?;
         // From here on, the supervisor survives a SIGKILL to the group, as `timeout` sends it. This fails
         // only for a group's leader.
         let _ = setsid();
         Ok(Self {
-            command: Pid::from_child(&child),
+            command,
             group,
             session,
             end: None,
@@ -79,6 +67,10 @@ impl Job {
         }
         if self.end.is_none() {
             self.signal(self.command, received);
+        }
+        // A start script may have left its engine behind. After a stop, `poll` finds all orphans.
+        for &orphan in &self.awaited_orphans {
+            self.signal(orphan, received);
         }
     }
 
@@ -108,7 +100,7 @@ impl Job {
             (Some(stop), _) | (None, Some(stop)) => self.stop_new_orphans(stop),
             (None, None) if self.has_orphan_in_session() => {}
             (None, None) => {
-                print_notice(&format!(
+                queue_notice(&format!(
                     "the command has ended; these daemons keep running without a license: {}",
                     processes::describe(&processes::children())
                 ));
@@ -117,7 +109,7 @@ impl Job {
         }
         if ended_at.elapsed() >= SLOW_END && !std::mem::replace(&mut self.has_named_orphans, true) {
             let orphans = processes::describe(&self.awaited_orphans);
-            print_notice(&format!("the command has ended; the license is held for {orphans}"));
+            queue_notice(&format!("the command has ended; the license is held for {orphans}"));
         }
         None
     }

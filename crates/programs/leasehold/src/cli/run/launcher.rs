@@ -11,11 +11,13 @@
 
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
-use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::process::{Command, ExitCode, ExitStatus};
+use std::os::unix::process::ExitStatusExt;
+use std::process::{ExitCode, ExitStatus};
 
 use anyhow::Context;
-use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
+use rustix::process::{
+    DumpableBehavior, Pid, Signal, WaitOptions, kill_process, set_dumpable_behavior, waitpid,
+};
 use signal_hook::iterator::SignalsInfo;
 use signal_hook::iterator::exfiltrator::WithRawSiginfo;
 
@@ -23,7 +25,7 @@ use super::signals::{self, PIPE_VARIABLE, ReceivedSignal};
 use super::{exit_code, processes};
 use crate::cli::print::print_notice;
 
-pub(in crate::cli) fn launch() -> anyhow::Result<ExitCode> {
+pub(super) fn launch() -> anyhow::Result<ExitCode> {
     let numbers = signals::handled().chain([Signal::CHILD]).map(Signal::as_raw);
     let mut signals =
         SignalsInfo::<WithRawSiginfo>::new(numbers).context("signals can't be received")?;
@@ -64,9 +66,9 @@ pub(in crate::cli) fn launch() -> anyhow::Result<ExitCode> {
 fn start_supervisor(pipe: &impl AsRawFd) -> io::Result<Pid> {
     // An inherited descriptor would also reach the command.
     let pipe = std::fs::canonicalize("/proc/self")?.join(format!("fd/{}", pipe.as_raw_fd()));
-    let mut command = Command::new("/proc/self/exe");
-    command.arg0(processes::SUPERVISOR_NAME).args(std::env::args_os().skip(1));
-    Ok(Pid::from_child(&command.env(PIPE_VARIABLE, pipe).spawn()?))
+    // Otherwise that folder is root's if this program's file has capabilities, or is not readable.
+    set_dumpable_behavior(DumpableBehavior::Dumpable)?;
+    Ok(Pid::from_child(&processes::this_program().env(PIPE_VARIABLE, pipe).spawn()?))
 }
 
 /// The children of each process that is killed become ours, and are killed in turn.

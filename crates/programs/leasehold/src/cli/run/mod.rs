@@ -2,15 +2,16 @@
 //!
 //! This file is the supervisor, which [`launcher`] starts.
 
+mod exec;
 mod job;
 mod launcher;
+mod notices;
 mod processes;
 mod signals;
 mod site;
 mod work_pipe;
 
 use std::ffi::OsString;
-use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitCode, ExitStatus};
 use std::time::{Duration, Instant};
@@ -18,7 +19,6 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use clap::Args;
 use job::Job;
-pub(super) use launcher::launch;
 use leasehold_client::{CheckError, CheckoutError, CheckoutOptions, Client, Guard};
 use leasehold_clock::Clock;
 use leasehold_display::reason_name;
@@ -30,7 +30,7 @@ use work_pipe::WorkPipe;
 
 use super::Failure;
 use super::engine::{CheckoutArguments, elapsed_ms};
-use super::print::print_notice;
+use notices::queue_notice;
 
 #[derive(Debug, Args)]
 #[command(after_help = DETAILS)]
@@ -57,9 +57,7 @@ The exit code is the command's own, or 75 if the license is denied.";
 
 /// `EX_TEMPFAIL` of `sysexits.h`.
 const EXIT_DENIED: u8 = 75;
-/// The codes of shells.
-const EXIT_NOT_EXECUTABLE: u8 = 126;
-const EXIT_NOT_FOUND: u8 = 127;
+/// As in shells.
 const EXIT_SIGNAL_BASE: i32 = 128;
 
 const LICENSE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -98,12 +96,17 @@ struct LicenseWatch<'a> {
     has_lapsed: bool,
 }
 
-pub(super) fn is_supervisor() -> bool {
-    signals::launcher_pipe().is_some()
+/// Does the work of this process, unless it is the supervisor, which alone needs a runtime.
+pub(super) fn run_unless_supervisor(arguments: &RunArguments) -> Option<anyhow::Result<ExitCode>> {
+    if exec::is_to_become_command() {
+        return Some(exec::become_command(&arguments.command));
+    }
+    signals::launcher_pipe().is_none().then(launcher::launch)
 }
 
 pub(super) async fn run(mut arguments: RunArguments) -> Result<ExitCode, Failure> {
     processes::name_as_supervisor();
+    let notices = notices::start().context("no thread can be started")?;
     let mut signals = Signals::listen().context("signals can't be received")?;
     let outcome = tokio::select! {
         received = signals.next() => Outcome::stopped_by(received),
@@ -114,6 +117,7 @@ pub(super) async fn run(mut arguments: RunArguments) -> Result<ExitCode, Failure
             outcome
         }
     };
+    drop(notices);
     if outcome.is_interrupted {
         signals::end_by_interrupt();
     }
@@ -131,7 +135,7 @@ async fn connect(arguments: &mut RunArguments) -> Result<Client, Failure> {
             if *wait_ms <= elapsed_ms(started_at) {
                 return Err(failure);
             }
-            print_notice(&format!("{failure}; still waiting"));
+            queue_notice(&format!("{failure}; still waiting"));
             tokio::time::sleep(RETRY_PAUSE).await;
         }
         *wait_ms = wait_ms.saturating_sub(elapsed_ms(started_at));
@@ -144,7 +148,6 @@ async fn run_licensed(
     arguments: &RunArguments,
     signals: &mut Signals,
 ) -> Result<Outcome, Failure> {
-    let (program, words) = arguments.command.split_first().context("no command is given")?;
     let mut work = WorkPipe::create().context("no pipe can be created")?;
     // If SIGCHLD were ignored, the kernel would discard the command's status.
     let mut child_ends = unix::signal(SignalKind::child()).context("signals can't be received")?;
@@ -155,20 +158,16 @@ async fn run_licensed(
     let license = match checked_out {
         Ok(license) => license,
         Err(CheckoutError::Denied(denial)) => {
-            print_notice(&format!("denied ({}): {denial}", reason_name(denial.reason)));
-            return Ok(Outcome::not_started(EXIT_DENIED));
+            queue_notice(&format!("denied ({}): {denial}", reason_name(denial.reason)));
+            return Ok(Outcome {
+                code: EXIT_DENIED.into(),
+                is_interrupted: false,
+                has_usage: false,
+            });
         }
         Err(error) => return Err(Failure::unreachable(error.to_string())),
     };
-    let mut job = match Job::start(program, words, work.path()) {
-        Ok(job) => job,
-        Err(error) => {
-            print_notice(&format!("{} can't be started: {error}", program.display()));
-            let is_missing = error.kind() == io::ErrorKind::NotFound;
-            let code = if is_missing { EXIT_NOT_FOUND } else { EXIT_NOT_EXECUTABLE };
-            return Ok(Outcome::not_started(code));
-        }
-    };
+    let mut job = Job::start(work.path()).context("no process can be started")?;
     let (status, has_lapsed) =
         supervise(&mut job, &license, &mut work, signals, &mut child_ends).await;
     let has_work = work.report_rest(&license);
@@ -183,7 +182,7 @@ async fn check_in(client: &Client, has_usage: bool, signals: &mut Signals) {
         () = tokio::time::sleep(CHECKIN_TIMEOUT), if !has_usage => false,
     };
     if !is_confirmed {
-        print_notice(if has_usage {
+        queue_notice(if has_usage {
             "no node has confirmed all of the work, so the vendor's bill may lack some"
         } else {
             "no node has confirmed the check-in, so the units are free when the license expires"
@@ -209,11 +208,11 @@ async fn report_waiting(client: &Client) -> ! {
     loop {
         tokio::time::sleep(RETRY_PAUSE).await;
         if let Err(error @ CheckError::Unavailable { .. }) = client.check().await {
-            print_notice(&format!("{error}; still waiting"));
+            queue_notice(&format!("{error}; still waiting"));
             continue;
         }
         if !std::mem::replace(&mut is_announced, true) {
-            print_notice("waiting for a license");
+            queue_notice("waiting for a license");
         }
         tokio::time::sleep(OUTAGE_CHECK_INTERVAL).await;
     }
@@ -243,7 +242,7 @@ async fn supervise(
             return (status, watch.has_lapsed);
         }
         if let Some(state) = change {
-            print_notice(state.notice());
+            queue_notice(state.notice());
         }
         match watch.state {
             LicenseState::Evicted if change.is_some() => job.forward(Signal::TERM.into()),
@@ -261,10 +260,6 @@ impl Outcome {
 
     fn stopped_by(received: ReceivedSignal) -> Self {
         Self::of(ExitStatus::from_raw(received.signal.as_raw()))
-    }
-
-    fn not_started(code: u8) -> Self {
-        Self { code: code.into(), is_interrupted: false, has_usage: false }
     }
 }
 

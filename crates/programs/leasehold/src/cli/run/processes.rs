@@ -1,7 +1,7 @@
 //! This process's children, and what `/proc` tells about them.
 
-use std::os::unix::process::ExitStatusExt;
-use std::process::ExitStatus;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Command, ExitStatus};
 
 use rustix::process::{
     Pid, RawPid, Signal, WaitId, WaitIdOptions, WaitOptions, getpid, set_child_subreaper, wait,
@@ -9,7 +9,14 @@ use rustix::process::{
 };
 
 /// It lacks `leasehold`, so that `pkill leasehold` reaches only the launcher. The kernel keeps 15 bytes.
-pub(super) const SUPERVISOR_NAME: &str = "license-holder";
+const SUPERVISOR_NAME: &str = "license-holder";
+
+/// Starts this program again, with the same arguments, even if an upgrade has replaced its file.
+pub(super) fn this_program() -> Command {
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0(SUPERVISOR_NAME).args(std::env::args_os().skip(1));
+    command
+}
 
 pub(super) fn name_as_supervisor() {
     let _ = std::fs::write("/proc/self/comm", SUPERVISOR_NAME);

@@ -77,12 +77,14 @@ impl Signals {
         }
     }
 
-    /// Waits for a new request to stop. The one that has ended the command may still be pending.
+    /// Waits for a new request to stop. The one that has ended the command may still be pending. The
+    /// launcher's end is no such request.
     pub(super) async fn next_stop(&mut self) {
         let counts_from = Instant::now() + Duration::from_secs(1);
         loop {
+            let had_launcher = self.launcher.is_some();
             let is_stop = STOPS.contains(&self.next().await.signal);
-            if is_stop && counts_from <= Instant::now() {
+            if is_stop && had_launcher == self.launcher.is_some() && counts_from <= Instant::now() {
                 return;
             }
         }

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 
-use crate::cli::print::print_notice;
+use super::notices::queue_notice;
 
 /// `PIPE_BUF`: up to this size, the lines of several writers are not mixed.
 const LINE_BYTES_MAX: usize = 4_096;
@@ -107,7 +107,7 @@ impl WorkPipe {
                 self.line_number += 1;
                 if let Err(error) = report_line(&std::mem::take(&mut self.line), license) {
                     let number = self.line_number;
-                    print_notice(&format!(
+                    queue_notice(&format!(
                         "line {number} of LEASEHOLD_WORK is not billed: {error}"
                     ));
                 }
