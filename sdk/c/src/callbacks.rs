@@ -115,6 +115,8 @@ impl Callbacks {
                     }
                 }
                 ClientEvent::Changed { license, is_valid } => self.run_watcher(license, is_valid),
+                // A check-in that waits blocks on its result instead.
+                ClientEvent::CheckinEnded { .. } => {}
                 ClientEvent::Logged { level, text } => {
                     if let Some((log, text)) = self.log.zip(CString::new(text).ok()) {
                         (log.function)(log.user, level as u32, text.as_ptr());

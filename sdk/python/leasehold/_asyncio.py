@@ -18,7 +18,7 @@ from ._base import (
     tenant_name,
 )
 from ._errors import Invalid, unwrap
-from ._operations import pause_after
+from ._operations import PAUSE_MAX, pause_after
 
 
 class AsyncLicense(BaseLicense):
@@ -26,11 +26,14 @@ class AsyncLicense(BaseLicense):
 
     async def checkin_and_wait(self, timeout: float = TIMEOUT) -> None:
         """Returns the units, and waits until a node has confirmed that."""
-        try:
-            await asyncio.to_thread(self._checkin_and_wait, timeout)
-        except asyncio.CancelledError:
-            self.checkin()
-            raise
+        loop = asyncio.get_running_loop()
+        ended = loop.create_future()
+        with self._checking_in(
+            timeout, lambda: loop.call_soon_threadsafe(ended.set_result, None)
+        ) as checkin:
+            # No event comes after a close, or if the client's own loop has ended.
+            while not unwrap(checkin.poll()):
+                await asyncio.wait([ended], timeout=PAUSE_MAX)
 
     async def __aenter__(self) -> AsyncLicense:  # noqa: PYI034 (Python 3.9 has no `Self`)
         return self

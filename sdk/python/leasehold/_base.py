@@ -5,7 +5,8 @@ from __future__ import annotations
 import inspect
 import logging
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Callable, NamedTuple, TypeVar, Union
 
 from . import _exit, _native
@@ -98,10 +99,18 @@ class BaseLicense:
         if self._client._held.pop(self._native.number(), None):
             self._client._early_flush.after_checkin()
 
-    def _checkin_and_wait(self, timeout: float) -> None:
-        timeout_ms = milliseconds(timeout)
-        self._client._held.pop(self._native.number(), None)
-        wait_for(unwrap(self._native.start_checkin(timeout_ms)))
+    @contextmanager
+    def _checking_in(
+        self, timeout: float, wake: Callable[[], object]
+    ) -> Iterator[_native.Operation]:
+        """Starts a check-in. The thread or loop that reads the events calls `wake` at its end."""
+        timeout_ms, number = milliseconds(timeout), self._native.number()
+        self._client._held.pop(number, None)
+        self._client._checkin_wakers[number] = wake
+        try:
+            yield unwrap(self._native.start_checkin(timeout_ms))
+        finally:
+            self._client._checkin_wakers.pop(number, None)
         self._client._early_flush.after_checkin()
 
     def __enter__(self: SomeLicense) -> SomeLicense:  # noqa: PYI019 (Python 3.9 has no `Self`)
@@ -160,6 +169,7 @@ class BaseClient:
         self._native = unwrap(opened)
         self._checkout_timeout = checkout_timeout
         self._held: dict[int, BaseLicense] = {}
+        self._checkin_wakers: dict[int, Callable[[], object]] = {}
         self._early_flush = _exit.EarlyFlush(self._native)
         self._begin()
         _exit.handlers.add(self._close_at_exit)
@@ -191,8 +201,10 @@ class BaseClient:
             while event := unwrap(self._native.next_event()):
                 if event.kind == "answered":
                     self._on_answer(event.number, event.value)
-                else:
+                elif event.kind != "checkin_ended":
                     self._on_notice(event)
+                elif wake := self._checkin_wakers.pop(event.number, None):
+                    wake()
         except (Closed, Forked):
             return False
         return True

@@ -34,10 +34,14 @@ def pause_after(waited: float) -> float:
     return min(max(waited * PAUSE_SHARE, PAUSE_MIN), PAUSE_MAX)
 
 
+def is_in_gevent_hub() -> bool:
+    """Signal handlers often run there, where gevent's patched functions can't wait."""
+    hub = sys.modules.get("gevent.hub")
+    return bool(hub and isinstance(hub.getcurrent(), hub.Hub))
+
+
 def sleep(seconds: float) -> None:
-    # Signal handlers often run in gevent's hub, where the patched `sleep` raises an exception.
-    hub, monkey = sys.modules.get("gevent.hub"), sys.modules.get("gevent.monkey")
-    if hub and monkey and isinstance(hub.getcurrent(), hub.Hub):
+    if is_in_gevent_hub() and (monkey := sys.modules.get("gevent.monkey")):
         monkey.get_original("time", "sleep")(seconds)
     else:
         time.sleep(seconds)

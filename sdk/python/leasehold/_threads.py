@@ -29,7 +29,7 @@ from ._base import (
     tenant_name,
 )
 from ._errors import Unavailable, unwrap
-from ._operations import pause_after, sleep, start_daemon
+from ._operations import PAUSE_MAX, is_in_gevent_hub, pause_after, sleep, start_daemon, wait_for
 
 ANSWER_GRACE = 5.0
 """The native client answers by the checkout's deadline. If it is this late, it is stuck."""
@@ -46,7 +46,15 @@ class License(BaseLicense):
 
     def checkin_and_wait(self, timeout: float = TIMEOUT) -> None:
         """Returns the units, and waits until a node has confirmed that."""
-        self._checkin_and_wait(timeout)
+        ended = threading.Lock()
+        ended.acquire()
+        with self._checking_in(timeout, ended.release) as checkin:
+            if is_in_gevent_hub():
+                wait_for(checkin)
+                return
+            # No event comes after a close, or while a signal handler holds up the client's thread.
+            while not unwrap(checkin.poll()):
+                ended.acquire(timeout=PAUSE_MAX)
 
 
 class Waiter:

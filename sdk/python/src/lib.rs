@@ -260,7 +260,7 @@ impl NativeLicense {
     }
 
     fn start_checkin(&self, timeout_ms: u64) -> Outcome<Operation> {
-        self.0.confirmed_checkin(Duration::from_millis(timeout_ms)).map(Operation::from).into()
+        self.0.announced_checkin(Duration::from_millis(timeout_ms)).map(Operation::from).into()
     }
 }
 
@@ -320,6 +320,7 @@ impl Event {
             ClientEvent::Changed { license, is_valid } => {
                 ("changed", license, is_valid.into_py_any(py)?)
             }
+            ClientEvent::CheckinEnded { license } => ("checkin_ended", license, py.None()),
             ClientEvent::Logged { level, text } => ("logged", level as u64, text.into_py_any(py)?),
         };
         Ok(Self { kind, number, value })

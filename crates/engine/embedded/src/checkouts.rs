@@ -125,7 +125,9 @@ mod tests {
         let events = std::iter::from_fn(|| client.events().unwrap().next(Duration::ZERO).unwrap());
         let answers = events.filter_map(|event| match event {
             ClientEvent::Answered { answer, .. } => Some(answer.unwrap_err()),
-            ClientEvent::Changed { .. } | ClientEvent::Logged { .. } => None,
+            ClientEvent::Changed { .. }
+            | ClientEvent::CheckinEnded { .. }
+            | ClientEvent::Logged { .. } => None,
         });
         assert_eq!(answers.collect::<Vec<_>>(), [SdkError::Canceled]);
         let _ = client.close(Duration::ZERO);

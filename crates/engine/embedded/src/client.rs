@@ -307,12 +307,13 @@ impl EmbeddedClientState {
 
 impl OpenClient {
     /// Runs `work` on the I/O thread, for at most `limit`. `description` names it in the timeout
-    /// error.
+    /// error. `announce` runs when the result is ready.
     pub(crate) fn spawn_with_timeout<T: Send + 'static>(
         &self,
         limit: Duration,
         description: &'static str,
         work: impl Future<Output = Result<T, SdkError>> + Send + 'static,
+        announce: impl FnOnce() + Send + 'static,
     ) -> PendingResult<T> {
         let (sender, pending) = PendingResult::channel(limit);
         self.runtime.spawn(async move {
@@ -322,6 +323,7 @@ impl OpenClient {
                 Err(SdkError::Unavailable(text))
             });
             let _ = sender.send(result);
+            announce();
         });
         pending
     }
@@ -337,7 +339,7 @@ impl OpenClient {
         if self.thread.is_none() {
             return PendingResult::ready(T::default());
         }
-        self.spawn_with_timeout(limit, description, work)
+        self.spawn_with_timeout(limit, description, work, || ())
     }
 
     /// Starts the I/O thread, unless it runs already.
@@ -363,7 +365,7 @@ impl OpenClient {
     fn stop(mut self, timeout: Duration) -> Result<(), SdkError> {
         let Some(IoThread { handle, stop }) = self.thread.take() else { return Ok(()) };
         let work = drain_and_flush(self.client.clone());
-        let flushed = self.spawn_with_timeout(timeout, FLUSH_DESCRIPTION, work).wait();
+        let flushed = self.spawn_with_timeout(timeout, FLUSH_DESCRIPTION, work, || ()).wait();
         // This leaves the runtime to the thread, which closes the connections when it ends.
         drop(self);
         drop(stop);

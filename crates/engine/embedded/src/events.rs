@@ -27,6 +27,8 @@ pub enum ClientEvent {
     Answered { ticket: CheckoutTicket, answer: Result<License, SdkError> },
     /// A watched license has expired, or is valid again.
     Changed { license: u64, is_valid: bool },
+    /// The result of [`License::announced_checkin`] is ready.
+    CheckinEnded { license: u64 },
     /// A log line of the I/O thread.
     Logged { level: Severity, text: String },
 }

@@ -11,7 +11,7 @@ use leasehold_client::{Guard, GuardProbe, PolicyRule, Usage};
 use leasehold_types::limits::COUNT_PER_REPORT_MAX;
 
 use crate::client::EmbeddedClientState;
-use crate::{PendingResult, ProcessLocal, SdkError};
+use crate::{ClientEvent, PendingResult, ProcessLocal, SdkError};
 
 /// A checked-out license. The client renews it until it is checked in or dropped, or until the
 /// client is closed.
@@ -95,12 +95,37 @@ impl License {
     /// # Errors
     /// The license is checked in already.
     pub fn confirmed_checkin(&self, timeout: Duration) -> Result<PendingResult<()>, SdkError> {
+        self.start_checkin(timeout, || ())
+    }
+
+    /// Like [`Self::confirmed_checkin`], for a caller that can't block on the result. When that is
+    /// ready, the client queues a [`ClientEvent::CheckinEnded`], unless it was closed meanwhile.
+    ///
+    /// # Errors
+    /// The license is checked in already.
+    pub fn announced_checkin(&self, timeout: Duration) -> Result<PendingResult<()>, SdkError> {
+        let (events, license) = (Arc::clone(&self.client.get()?.events), self.number);
+        self.start_checkin(timeout, move || {
+            events.push(ClientEvent::CheckinEnded { license });
+            events.wake();
+        })
+    }
+
+    fn start_checkin(
+        &self,
+        timeout: Duration,
+        announce: impl FnOnce() + Send + 'static,
+    ) -> Result<PendingResult<()>, SdkError> {
         self.client.get()?.with_open(|open_client| {
             let guard =
                 open_client.guards.remove(&self.number).ok_or_else(already_checked_in_error)?;
             let confirmed = guard.start_checkin();
-            Ok(open_client
-                .spawn_with_timeout(timeout, "the check-in", async { Ok(confirmed.await?) }))
+            Ok(open_client.spawn_with_timeout(
+                timeout,
+                "the check-in",
+                async { Ok(confirmed.await?) },
+                announce,
+            ))
         })?
     }
 
