@@ -194,13 +194,16 @@ impl Consensus {
         self.inner.faster_followers.borrow().clone()
     }
 
+    /// For how long the current write or fsync of the log has been running.
+    #[must_use]
+    pub fn disk_wait(&self) -> Duration {
+        self.inner.log.upgrade().map_or_default(|log| log.current_sync_duration())
+    }
+
     /// Whether a write or fsync of the log has been running for longer than a healthy disk needs.
     #[must_use]
     pub fn is_disk_stalled(&self) -> bool {
-        self.inner
-            .log
-            .upgrade()
-            .is_some_and(|log| log.current_sync_duration() > STALL_CHECK_INTERVAL)
+        self.disk_wait() > STALL_CHECK_INTERVAL
     }
 
     /// Resolves when the Raft core, which votes and writes the log, responds. If the core has

@@ -86,6 +86,9 @@ pub struct GrantorReport {
     /// The node adds this.
     #[serde(default, skip_serializing_if = "is_default")]
     pub access: Box<AccessReport>,
+    /// For how long the node's current write to its log has been running. The node adds this.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub disk_wait_ms: u64,
 }
 
 /// What a node reports about tenants. It has its default without a policy.

@@ -6,7 +6,8 @@
 //! | 0.25 s | has no answer, and *holds* the request | gets `NOT_READY`, and tries again |
 //! | 1 to 2 s | has missed two heartbeats, and *suspects* the node | gets a backup unit |
 //!
-//! A heartbeat counts when it arrives, and not when it is committed, so slow disks raise no suspicion.
+//! A heartbeat counts when it arrives, and not when it is committed, so slow commits raise no suspicion.
+//! A node whose own disk hangs still sends heartbeats, and is suspected by what they report.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,6 +24,9 @@ use super::Allocator;
 const ATTENTION_MS: u64 = 500;
 /// Far more than a round trip between sites, and less than a caller's shortest wait at a node.
 const RECALL_OVERDUE_MS: u64 = 200;
+/// A node fails an engine's report that its disk has not taken within 1 s. The engine then turns to other nodes,
+/// which need the backup set.
+const HANGING_DISK_MS: u64 = 750;
 
 #[derive(Debug, Default)]
 pub(super) struct FailureSigns {
@@ -134,7 +138,7 @@ pub(super) fn commands_after(
     // Two heartbeats never come exactly one interval apart.
     let is_stalled =
         ledger.wait_timings().is_some_and(|timings| stalled_ms > timings.suspicion_ms() * 3 / 4);
-    if is_stalled && ledger.level() >= SUSPICION_LEVEL {
+    if (is_stalled || report.disk_wait_ms >= HANGING_DISK_MS) && ledger.level() >= SUSPICION_LEVEL {
         let Heartbeat { node, epoch, seq, .. } = heartbeat;
         commands.push(Command::Suspect { node, epoch, seq });
     }

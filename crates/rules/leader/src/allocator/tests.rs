@@ -173,6 +173,23 @@ fn a_lease_ends_t_plus_drift_after_its_newest_heartbeat_was_applied() {
     assert_eq!(fixture.last_proposed(), [1, 2, 3].map(freeze));
 }
 
+/// Regression: a leader's replica advances without its own disk, so only its silence raised a suspicion.
+#[test]
+fn a_node_is_suspected_while_it_reports_a_hanging_disk() {
+    let mut fixture = AllocatorFixture::new(10);
+    for (seq, (disk_wait_ms, expected)) in (1..).zip([(250, false), (900, true), (0, false)]) {
+        fixture.heartbeat_with(
+            1,
+            seq,
+            seq - 1,
+            GrantorReport { disk_wait_ms, ..Default::default() },
+        );
+        fixture.commit_all_for(1_000);
+        let is_suspected = fixture.replica.ledger.lease(NodeId(1)).unwrap().is_suspected;
+        assert_eq!(is_suspected, expected, "after {disk_wait_ms} ms");
+    }
+}
+
 #[test]
 fn a_node_is_suspected_while_its_heartbeats_show_a_replica_that_stands_still() {
     let mut fixture = AllocatorFixture::new(10);

@@ -279,7 +279,9 @@ impl GrantorThread {
                     let (open, available) = budget.usage();
                     ConnectionUse { open: open as u64, available: available as u64 }
                 });
-                let report = GrantorReport { connections, ..*report };
+                let disk_wait_ms =
+                    u64::try_from(context.consensus.disk_wait().as_millis()).unwrap_or(u64::MAX);
+                let report = GrantorReport { connections, disk_wait_ms, ..*report };
                 let request = HeartbeatRequest {
                     node,
                     epoch,
