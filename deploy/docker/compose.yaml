@@ -118,7 +118,7 @@ services:
     <<: *program
     network_mode: none
     volumes: ["secrets:/etc/leasehold/certs"]
-    command: [certs, secret, --out=/etc/leasehold/certs, --if-missing]
+    command: [certs, secret, --out=/etc/leasehold/certs]
 
   engine-certificate:
     <<: *program
@@ -132,7 +132,6 @@ services:
       - engine=engine
       - --authority=/etc/leasehold/certs/authority.secret
       - --out=/etc/leasehold/certs/engine
-      - --if-missing
 
   # `docker compose run --rm operator status` runs a command of the operator.
   operator:

@@ -1,4 +1,4 @@
-# Reads the metrics of three nodes. Adapt the targets, and the paths of the certificates.
+# Reads the metrics of a cluster. `leasehold setup` writes this file with all those that it names.
 rule_files:
   - rules.yml
 
@@ -14,17 +14,11 @@ scrape_configs:
   - job_name: leasehold
     # The alerts need this, because a node's lease lasts 10 s, and a dead node's units move within a minute.
     scrape_interval: 10s
-    # A node serves /metrics to other machines only over TLS, so its configuration needs a section [http.tls].
     scheme: https
     tls_config:
       ca_file: certs/ca.pem
-      # From `leasehold certs issue viewer=prometheus`.
       cert_file: certs/prometheus.pem
       key_file: certs/prometheus-key.pem
-    static_configs:
-      - targets: ["east-1.example:7403"]
-        labels: { site: east }
-      - targets: ["west-1.example:7403"]
-        labels: { site: west }
-      - targets: ["central-1.example:7403"]
-        labels: { site: central }
+    # Each entry is such as `- { targets: ["a.example:7403"], labels: { site: east } }`.
+    file_sd_configs:
+      - files: [targets.yml]

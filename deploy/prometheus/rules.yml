@@ -297,7 +297,8 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook_url: '{{ or $externalLabels.leaseholdManual "file:///usr/share/doc/leasehold" }}/troubleshooting.md#leaseholdunitswithheld'
-          summary: "Node {{ $labels.member }} is down or isolated, and keeps {{ $value }} units"
+          summary: >-
+            Node {{ with printf `leasehold_member_info{job="%s",member="%s"}` $labels.job $labels.member | query }}{{ . | first | label `member_name` }}{{ else }}{{ $labels.member }}{{ end }} is down or isolated, and keeps {{ $value }} units
           description: >-
             It is cut off and keeps granting them, or its machine is dead. If the machine is off, `leasehold node
             fence {{ $labels.member }} --powered-off` lets others have them.
@@ -311,7 +312,8 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook_url: '{{ or $externalLabels.leaseholdManual "file:///usr/share/doc/leasehold" }}/troubleshooting.md#leaseholdunitsstranded'
-          summary: "Node {{ $labels.member }} is down or isolated, and keeps {{ $value }} units without a time limit"
+          summary: >-
+            Node {{ with printf `leasehold_member_info{job="%s",member="%s"}` $labels.job $labels.member | query }}{{ . | first | label `member_name` }}{{ else }}{{ $labels.member }}{{ end }} is down or isolated, and keeps {{ $value }} units without a time limit
           description: >-
             Start the node, or repair the network. If its data directory will never run again, `leasehold node
             fence {{ $labels.member }} --gone` frees the units.
@@ -415,7 +417,8 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook_url: '{{ or $externalLabels.leaseholdManual "file:///usr/share/doc/leasehold" }}/troubleshooting.md#leaseholdpeerunreachable'
-          summary: "The leader {{ $labels.instance }} gets no answer from node {{ $labels.to }}"
+          summary: >-
+            The leader {{ $labels.instance }} gets no answer from node {{ with printf `leasehold_member_info{job="%s",member="%s"}` $labels.job $labels.to | query }}{{ . | first | label `member_name` }}{{ else }}{{ $labels.to }}{{ end }}
           description: It is down, or the network between the two is. Its log names the address.
       - alert: LeaseholdPeerSlow
         # A heartbeat of the leader must be answered within 200 ms. If the round trip takes longer, none
@@ -433,7 +436,7 @@ groups:
         annotations:
           runbook_url: '{{ or $externalLabels.leaseholdManual "file:///usr/share/doc/leasehold" }}/troubleshooting.md#leaseholdpeerslow'
           summary: >-
-            Node {{ $labels.to }} takes more than 150 ms to answer {{ $labels.instance }}, or longer than a
+            Node {{ with printf `leasehold_member_info{job="%s",member="%s"}` $labels.job $labels.to | query }}{{ . | first | label `member_name` }}{{ else }}{{ $labels.to }}{{ end }} takes more than 150 ms to answer {{ $labels.instance }}, or longer than a
             heartbeat may take
           description: >-
             Look at the network between the sites and at the CPU of both nodes. Units that move
@@ -633,7 +636,8 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook_url: '{{ or $externalLabels.leaseholdManual "file:///usr/share/doc/leasehold" }}/troubleshooting.md#leaseholdreplicasdiffer'
-          summary: "The data of node {{ $labels.member }} differs from that of {{ $labels.instance }}"
+          summary: >-
+            The data of node {{ with printf `leasehold_member_info{job="%s",member="%s"}` $labels.job $labels.member | query }}{{ . | first | label `member_name` }}{{ else }}{{ $labels.member }}{{ end }} differs from that of {{ $labels.instance }}
           description: >-
             A disk that lies, or a bug. The node in the minority grants nothing. Keep its data
             directory and its logs, remove the node, and let it join under a new id.
@@ -735,7 +739,7 @@ groups:
         annotations:
           runbook_url: '{{ or $externalLabels.leaseholdManual "file:///usr/share/doc/leasehold" }}/troubleshooting.md#leaseholdcertificateexpires'
           summary: >-
-            A certificate of node {{ $labels.member }} in {{ $labels.member_site }} expires in
+            A certificate of node {{ with printf `leasehold_member_info{job="%s",member="%s"}` $labels.job $labels.member | query }}{{ . | first | label `member_name` }}{{ else }}{{ $labels.member }}{{ end }} in {{ $labels.member_site }} expires in
             {{ $value | humanizeDuration }}
           description: >-
             After that, no engine and no other node can connect to it. `leasehold status` at that node names the

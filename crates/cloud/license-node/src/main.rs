@@ -19,21 +19,27 @@ mod service;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use anyhow::Context;
+use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use leasehold_help::CommandGroup;
+use leasehold_help::script::{self, has_arguments};
+use leasehold_office::store::ChangeTrail;
 use leasehold_office::{keys, sign, store, system_roots};
 use leasehold_types::file_text::parse_output_path;
 use leasehold_types::names::ClusterId;
 use tokio::runtime::Runtime;
 
 use crate::commands::certify::{self, CertifyOptions};
+use crate::commands::console::{Conduct, Console, error_code};
 use crate::commands::keys::KeysCommand;
 use crate::commands::setup::{self, SetupCommand};
 use crate::commands::{LicenseNodeDir, OfficeCommand, OfficeOutcome};
 use crate::serve::ServeOptions;
 
+const EXIT_CODE_USAGE: u8 = 2;
 const EXIT_CODE_SILENT_CLUSTERS: u8 = 3;
 
 const GROUPS: &[CommandGroup] = &[
@@ -63,6 +69,12 @@ const GROUPS: &[CommandGroup] = &[
 struct Arguments {
     #[command(flatten)]
     folder: LicenseNodeDir,
+    /// Prints JSON, for scripts.
+    #[arg(long, global = true)]
+    json: bool,
+    /// Shows what the command would change in the database, and changes nothing.
+    #[arg(long, global = true)]
+    dry_run: bool,
     #[command(subcommand)]
     command: Command,
 }
@@ -126,6 +138,19 @@ enum Command {
 }
 
 impl Command {
+    fn conduct(&self) -> Conduct {
+        match self {
+            Self::Office(command) => command.conduct(),
+            Self::Serve(_) | Self::Completions { .. } | Self::Show { .. } => Conduct::Prints,
+            Self::Setup(SetupCommand::Restored { .. }) => Conduct::ChangesDatabase,
+            Self::Setup(_)
+            | Self::Man { .. }
+            | Self::Keygen { .. }
+            | Self::Sign { .. }
+            | Self::Certify(_) => Conduct::WritesFiles,
+        }
+    }
+
     /// The file that the command writes.
     #[allow(clippy::wildcard_enum_match_arm, reason = "few commands write a file")]
     fn output_path(&self) -> Option<&Path> {
@@ -142,18 +167,44 @@ impl Command {
 }
 
 fn main() -> ExitCode {
-    let program = leasehold_help::with_groups(Arguments::command(), GROUPS);
-    let matches =
-        leasehold_help::parse_with_tip(program, "--output", "commands with JSON have '--json'");
-    let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    script::start("license-node", has_arguments(&["--json"]));
+    let mut arguments = match parse_arguments() {
+        Ok(arguments) => arguments,
+        Err(error) => {
+            script::report_usage(&error);
+            return ExitCode::from(EXIT_CODE_USAGE);
+        }
+    };
     let is_stdout_taken =
         arguments.command.output_path().is_some_and(leasehold_host::is_standard_output);
-    let mut out: Box<dyn Write> = if is_stdout_taken {
+    let out: Box<dyn Write> = if is_stdout_taken {
         Box::new(std::io::stderr())
     } else {
         Box::new(std::io::stdout().lock())
     };
-    run(&arguments, &mut out).unwrap_or_else(|error| report_error(&error, &mut std::io::stderr()))
+    let trail = Arc::new(ChangeTrail::new(arguments.dry_run));
+    arguments.folder.trail = Some(trail.clone());
+    let mut console = Console::new(out, arguments.command.conduct(), arguments.json, trail);
+    let result = run(&arguments, &mut console).and_then(|code| console.finish().map(|()| code));
+    result.unwrap_or_else(|error| report_error(&error, &mut std::io::stderr()))
+}
+
+fn parse_arguments() -> Result<Arguments, clap::Error> {
+    let program = leasehold_help::with_groups(Arguments::command(), GROUPS);
+    let matches =
+        leasehold_help::parse_with_tip(program, "--output", "commands with JSON have '--json'")?;
+    let arguments = Arguments::from_arg_matches(&matches)?;
+    let lacking = match arguments.command.conduct() {
+        Conduct::Prints if arguments.json => "--json",
+        Conduct::Prints | Conduct::Lists | Conduct::WritesFiles if arguments.dry_run => "--dry-run",
+        Conduct::Prints
+        | Conduct::Lists
+        | Conduct::WritesFiles
+        | Conduct::ChangesDatabase
+        | Conduct::Previews
+        | Conduct::ClosesMonth => return Ok(arguments),
+    };
+    Err(clap::Error::raw(ErrorKind::ArgumentConflict, format!("this command has no {lacking}\n")))
 }
 
 /// Prints an error, and returns its exit code.
@@ -163,13 +214,14 @@ fn report_error(error: &anyhow::Error, stderr: &mut impl Write) -> ExitCode {
         return ExitCode::FAILURE;
     }
     // If standard error is closed too, the error can't be reported.
-    let _ = stderr.write_all(format!("license-node: {error:#}\n").as_bytes());
+    let _ =
+        stderr.write_all(script::message_line(error_code(error), &format!("{error:#}")).as_bytes());
     ExitCode::FAILURE
 }
 
 /// Runs the command, and returns the exit code.
-fn run(arguments: &Arguments, out: &mut impl Write) -> anyhow::Result<ExitCode> {
-    let Arguments { folder, command } = arguments;
+fn run(arguments: &Arguments, out: &mut Console) -> anyhow::Result<ExitCode> {
+    let Arguments { folder, command, .. } = arguments;
     let target = if let Command::Setup(SetupCommand::Move { to }) = command {
         Some(to.as_str())
     } else {

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use leasehold_ledger::id::{ShortText, SiteName};
 use leasehold_ledger::time::Moment;
-use leasehold_messages::{GrantorReport, RejectedEngines};
+use leasehold_messages::{GrantorReport, RejectedEngines, SetupReport};
 use leasehold_transport::RejectedClient;
 use leasehold_types::certificate::CertificateExpiry;
 use leasehold_types::client_certificate::AccessReport;
@@ -43,6 +43,8 @@ struct ObservationsInner {
     rejected_engines: Mutex<Vec<RejectedEngines>>,
     access: Mutex<AccessReport>,
     served_before_seal: OnceLock<Range<u64>>,
+    /// With the time of the last scrape, or of the start.
+    setup: Mutex<(SetupReport, Moment)>,
 }
 
 impl Observations {
@@ -60,6 +62,7 @@ impl Observations {
                 rejected_engines: Mutex::default(),
                 access: Mutex::default(),
                 served_before_seal: OnceLock::new(),
+                setup: Mutex::new((SetupReport::default(), now)),
             }),
             dependencies: Dependencies::default(),
         }
@@ -147,6 +150,16 @@ impl Observations {
             rejected.collect();
     }
 
+    pub fn update_setup(&self, update: impl FnOnce(&mut SetupReport)) {
+        update(&mut self.setup().0);
+    }
+
+    pub fn record_scrape(&self, now: Moment) {
+        let (setup, scraped_at) = &mut *self.setup();
+        setup.scrapes += 1;
+        *scraped_at = now;
+    }
+
     pub(crate) fn set_served_before_seal(&self, unix_ms: Range<u64>) {
         self.inner.served_before_seal.get_or_init(|| unix_ms);
     }
@@ -172,6 +185,12 @@ impl Observations {
         report.rejected_engines.clone_from(&rejected);
         *report.access = self.access();
         report.failing_dependencies = self.dependencies.report();
+        let (setup, scraped_at) = self.setup().clone();
+        report.setup = Some(Box::new(SetupReport { unscraped_ms: now.since(scraped_at), ..setup }));
+    }
+
+    fn setup(&self) -> MutexGuard<'_, (SetupReport, Moment)> {
+        self.inner.setup.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn engine_versions(&self) -> MutexGuard<'_, BTreeSet<BuildVersion>> {

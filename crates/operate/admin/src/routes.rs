@@ -44,7 +44,11 @@ pub fn unguarded_routes(
 ) -> Routes {
     let clock = admin.clock.clone();
     let context = admin.context.clone();
-    let failover = FailoverService { clock: clock.clone(), context: context.clone() };
+    let failover = FailoverService {
+        clock: clock.clone(),
+        context: context.clone(),
+        membership: admin.membership.clone(),
+    };
     let recovery = RecoveryService::new(context.clone(), admin.membership.clone());
     let policy = PolicyService::new(&admin);
     Routes::new(AdminServer::new(admin))

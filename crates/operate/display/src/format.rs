@@ -168,6 +168,17 @@ pub fn to_sentence(text: &str) -> String {
     format!("{first}{}{full_stop}", letters.as_str())
 }
 
+/// The first few items, such as `a, b, c, d, e and 195 more`.
+pub fn format_some(items: impl IntoIterator<Item = impl std::fmt::Display>) -> String {
+    const SHOWN: usize = 5;
+    let mut items = items.into_iter().map(|item| item.to_string());
+    let first = items.by_ref().take(SHOWN).collect::<Vec<_>>().join(", ");
+    match items.count() {
+        0 => first,
+        more => format!("{first} and {more} more"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

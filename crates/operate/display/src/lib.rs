@@ -13,6 +13,7 @@ mod diagnostics;
 mod events;
 mod format;
 mod isolation;
+mod node_names;
 mod states;
 mod table;
 
@@ -36,10 +37,12 @@ pub use diagnostics::{diagnostic_result_name, diagnostic_step_label, diagnostic_
 pub use events::{FailoverEvent, describe_event};
 pub use format::{
     configured_time_zone, format_count, format_distinct_minute, format_duration, format_enum_name,
-    format_list, format_local_minute, format_local_time, format_rough_duration, format_tenths,
-    format_time, format_timestamp, format_us_as_ms, ms_since, parse_duration_ms, to_sentence, wrap,
+    format_list, format_local_minute, format_local_time, format_rough_duration, format_some,
+    format_tenths, format_time, format_timestamp, format_us_as_ms, ms_since, parse_duration_ms,
+    to_sentence, wrap,
 };
 pub use isolation::{UNLIMITED_AUTONOMY_MS, describe_isolated_service, describe_isolation_limits};
+pub use node_names::NodeNames;
 pub use states::{
     SiteState, contact_state_label, contact_state_name, describe_burst_limit, lease_state_name,
     node_role_label, node_role_name, node_state_label, outside_term_name, recovery_advice,

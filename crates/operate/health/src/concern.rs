@@ -11,6 +11,8 @@ pub enum Grade {
 /// Something that is wrong, and what to do about it.
 #[derive(Clone, Debug)]
 pub struct Concern {
+    /// For scripts, so it never changes. docs/operate/scripts.md lists the codes.
+    pub code: String,
     pub grade: Grade,
     pub what: String,
     /// May be empty.
@@ -46,8 +48,19 @@ pub enum NextStep {
 }
 
 impl Concern {
-    pub(crate) fn new(grade: Grade, what: impl Into<String>, advice: impl Into<String>) -> Self {
-        Self { grade, what: what.into(), advice: advice.into(), steps: Vec::new() }
+    pub(crate) fn new(
+        code: &str,
+        grade: Grade,
+        what: impl Into<String>,
+        advice: impl Into<String>,
+    ) -> Self {
+        Self {
+            code: code.to_owned(),
+            grade,
+            what: what.into(),
+            advice: advice.into(),
+            steps: Vec::new(),
+        }
     }
 
     pub(crate) fn with_steps(mut self, steps: impl IntoIterator<Item = NextStep>) -> Self {

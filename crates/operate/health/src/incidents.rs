@@ -150,6 +150,7 @@ pub(crate) fn warning_subject(
         | WarningKind::SiteServedElsewhere
         | WarningKind::SiteWithoutNodes
         | WarningKind::StartFlag
+        | WarningKind::NotScraped
         | WarningKind::PolicyEscape
         | WarningKind::UnbilledWork
         | WarningKind::Unspecified => None,
@@ -169,7 +170,7 @@ mod tests {
     #[test]
     fn concerns_of_one_subject_make_one_incident_that_repeats_nothing() {
         let concern = |grade, what: &str| {
-            Concern::new(grade, what, "Repair it.").with_steps([NextStep::SeeNodes])
+            Concern::new("test", grade, what, "Repair it.").with_steps([NextStep::SeeNodes])
         };
         let east = || Subject::Site("east".to_owned());
         let incidents = group(vec![

@@ -1,4 +1,4 @@
-//! Answers an operator's three questions from the responses of the admin API. `leasehold status` and
+//! Answers an operator's questions from the responses of the admin API. `leasehold status` and
 //! the dashboard only present these answers, so they always agree.
 //!
 //! | question | answer |
@@ -6,14 +6,15 @@
 //! | Are callers served? | [`ClusterOverview::verdict`] |
 //! | What needs me? | [`ClusterOverview::incidents`] |
 //! | How many licenses are free? | [`FeatureAvailability`] |
+//! | May I stop this node? | [`stop_verdict`] |
 
 mod availability;
 mod concern;
 mod concerns;
 mod flows;
 mod incidents;
-mod node_names;
 mod overview;
+mod stop;
 mod verdict;
 
 pub use availability::FeatureAvailability;
@@ -22,4 +23,5 @@ pub use concerns::{SLOW_SYNC_US, harm_subject, node_concerns, outage_concerns, r
 pub use flows::CheckoutFlows;
 pub use incidents::{Incident, Subject, covers_site};
 pub use overview::ClusterOverview;
+pub use stop::stop_verdict;
 pub use verdict::Verdict;

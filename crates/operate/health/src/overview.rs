@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use leasehold_display::format_local_time;
+use leasehold_display::{NodeNames, format_local_time};
 use leasehold_wire::v1::{self, LeaseState};
 
 use crate::{FeatureAvailability, Grade};
@@ -98,6 +98,12 @@ impl ClusterOverview {
         // The API lists the nodes in the order of their ids.
         let nodes = &self.status.nodes;
         nodes.get(nodes.binary_search_by_key(&id, |node| node.node_id).ok()?)
+    }
+
+    /// Replaces the ids of nodes in a text by their names.
+    pub fn name_nodes(&self, text: &str) -> String {
+        NodeNames::from_iter(self.status.nodes.iter().map(|node| (node.node_id, node.name.clone())))
+            .in_text(text)
     }
 
     pub fn node_name(&self, id: u64) -> String {

@@ -1,6 +1,8 @@
-//! Presents a program's commands by task: in `--help`, and in the manual's [`reference`](mod@reference).
+//! What the command lines of both programs share: commands by task, in `--help` and in the manual's
+//! [`reference`](mod@reference), and the convention for [`script`]s.
 
 pub mod reference;
+pub mod script;
 
 use std::fmt::Write;
 
@@ -23,17 +25,22 @@ impl CommandGroup {
     }
 }
 
-/// Parses the command line, or exits. If it has `foreign_option`, which only our other program knows, the
-/// error has the tip.
-#[must_use]
-pub fn parse_with_tip(program: Command, foreign_option: &str, tip: &'static str) -> ArgMatches {
-    program.try_get_matches().unwrap_or_else(|mut error| {
+/// Parses the command line. If it has `foreign_option`, which only our other program knows, the error has the tip.
+///
+/// # Errors
+/// The command line is wrong, or asks for help. Pass the error to [`script::report_usage`].
+pub fn parse_with_tip(
+    program: Command,
+    foreign_option: &str,
+    tip: &'static str,
+) -> Result<ArgMatches, clap::Error> {
+    program.try_get_matches().map_err(|mut error| {
         let argument = error.get(ContextKind::InvalidArg).map(ToString::to_string);
         if error.kind() == ErrorKind::UnknownArgument && argument.as_deref() == Some(foreign_option)
         {
             error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
         }
-        error.exit()
+        error
     })
 }
 

@@ -30,6 +30,7 @@ pub mod recovery {
 pub use leasehold_admin::http::Telemetry;
 pub use leasehold_consensus::{Backup, EntrySkip};
 pub use leasehold_node::certificates::Certificates;
+pub use leasehold_node::observations::Observations;
 pub use leasehold_node::{backups, config, secret_check};
 pub use leasehold_storage::{
     ReportSpool, StoredJournal, check_ownership, create_files_for_owner_only, read_usage,

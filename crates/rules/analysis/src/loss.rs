@@ -17,8 +17,8 @@ use leasehold_ledger::command::MemberChange;
 use leasehold_ledger::event::EventKind;
 use leasehold_ledger::id::{FeatureId, NodeId, PoolId, SetName, SiteName};
 use leasehold_ledger::{
-    ContractPhase, FailoverMode, Ledger, LicenseHolding, SUSPICION_LEVEL, SetRecord, SetState,
-    SetTable, UNLIMITED_AUTONOMY_MS,
+    ContractPhase, FailoverMode, Ledger, LicenseHolding, Pool, SUSPICION_LEVEL, SetRecord,
+    SetState, SetTable, UNLIMITED_AUTONOMY_MS,
 };
 use leasehold_messages::GrantorReport;
 use leasehold_types::entitlement::SetKind;
@@ -91,6 +91,21 @@ impl VoterHealth {
         self.0.retain(|node, _| !is_lost(*node));
         self
     }
+
+    /// # Errors
+    /// Without `node`, no further change could be committed. The error says why.
+    pub fn check_removal(&self, node: NodeId) -> Result<(), String> {
+        let remaining = self.clone().after_removal(|voter| voter == node);
+        if !self.0.contains_key(&node) || remaining.has_quorum() {
+            return Ok(());
+        }
+        Err(match (remaining.reachable_count(), remaining.0.len()) {
+            (_, 0) => format!("node {node} is the last voter: stop it instead"),
+            (up, count) => format!(
+                "without node {node} only {up} of {count} voters would be up: start or remove those that are down first"
+            ),
+        })
+    }
 }
 
 /// Checks whether the newest member gives its site exactly half of the votes. The loss of that site
@@ -160,8 +175,8 @@ pub fn displaced_connections(
     displaced
 }
 
-/// Whether all nodes that are known to reach the vendor's server are in `lost`. Only the leader
-/// contacts the vendor, so the evidence is which node led during each of the latest exchanges.
+/// Whether each node that would be left has failed in its last attempt to reach the vendor, while a lost one has
+/// reached it. Only the leader tries, so nothing is known about a node that has never led.
 #[must_use]
 pub fn would_lose_vendor_access(ledger: &Ledger, lost: &FailureDomain) -> bool {
     let has_url =
@@ -180,10 +195,12 @@ pub fn would_lose_vendor_access(ledger: &Ledger, lost: &FailureDomain) -> bool {
         }
     }
     let members = ledger.nodes().filter(|(_, node)| !node.removed).map(|(node, _)| node);
-    let with_access = members.filter(|node| can_reach_vendor.get(node) == Some(&true));
     let (lost_nodes, remaining_nodes): (Vec<_>, Vec<_>) =
-        with_access.partition(|node| lost.contains(ledger, *node));
-    has_url && !lost_nodes.is_empty() && remaining_nodes.is_empty()
+        members.partition(|node| lost.contains(ledger, *node));
+    has_url
+        && lost_nodes.iter().any(|node| can_reach_vendor.get(node) == Some(&true))
+        && remaining_nodes.iter().all(|node| can_reach_vendor.get(node) == Some(&false))
+        && !remaining_nodes.is_empty()
 }
 
 /// The node that led when the ledger had this version, if the event log still has its election.
@@ -300,6 +317,30 @@ impl<'a> LossScenario<'a> {
             }
         }
         impacts
+    }
+
+    /// The features that some site can grant now, and none could afterwards.
+    #[must_use]
+    pub fn lost_features(self) -> BTreeSet<&'a FeatureId> {
+        let Self { ledger, lost, keeps_quorum, .. } = self;
+        let afterwards = self.sets_afterwards();
+        let mut served = BTreeSet::new();
+        let mut still_served = BTreeSet::new();
+        for (node, _) in ledger.connected_leases() {
+            let Some(site) = ledger.site_of(node) else { continue };
+            for (id, Pool { spec, .. }) in ledger.pools() {
+                if ledger.sets().check_draw(spec, site).is_ok() {
+                    served.insert(&spec.feature);
+                }
+                if !lost.contains(ledger, node)
+                    && (keeps_quorum || ledger.configured_autonomy_ms(node, *id) > 0)
+                    && afterwards.check_draw(spec, site).is_ok()
+                {
+                    still_served.insert(&spec.feature);
+                }
+            }
+        }
+        &served - &still_served
     }
 
     /// The backup sets that would become active without an operator, at a site that is left.

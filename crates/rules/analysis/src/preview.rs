@@ -1,14 +1,14 @@
-//! A dry run of an operator's command, for the admin service. It applies the command to a copy of
-//! the ledger, and compares the copy with the original.
-//!
-//! The comparison shows which sites would gain or lose the right to *draw* from a license set:
-//! to take its free units for their nodes to grant.
+//! What an operator's command would do. [`dry_run`] applies it to a copy of the ledger, so a preview has no rules
+//! of its own. [`capacity_changes`] then compares what each site can grant.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use leasehold_ledger::Ledger;
+use leasehold_ledger::cloud::command::CloudCommand;
 use leasehold_ledger::command::{Command, CommandOutcome, CommandRefusal};
-use leasehold_ledger::id::{SetName, SiteName};
+use leasehold_ledger::id::{FeatureId, SetName, SiteName};
+use leasehold_ledger::{ActivationCause, Ledger, Placement, SetState};
+
+use crate::loss::VoterHealth;
 
 /// A change in whether the nodes of `site` may draw units from the license set `set`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,19 +19,126 @@ pub struct DrawChange {
     pub may_draw: bool,
 }
 
-/// Returns the ledger as the command would leave it, and the sites whose right to draw would
-/// change.
+/// The units of a feature that a site may grant, before and after a command.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CapacityChange {
+    pub site: SiteName,
+    pub feature: FeatureId,
+    pub before: u64,
+    pub after: u64,
+}
+
+/// Returns the ledger as the command would leave it.
 ///
 /// # Errors
 /// The ledger would refuse the command.
-pub fn dry_run(
-    ledger: &Ledger,
-    command: &Command,
-) -> Result<(Ledger, Vec<DrawChange>), CommandRefusal> {
+pub fn dry_run(ledger: &Ledger, command: &Command) -> Result<Ledger, CommandRefusal> {
     let mut after = ledger.clone();
     if let CommandOutcome::Refused(refusal) = after.apply(command) {
         return Err(refusal);
     }
+    Ok(after)
+}
+
+/// A drain for an hour that a script repeats after 10 s would end 10 s later. It is still the same order.
+const REPEAT_TOLERANCE_MS: u64 = 60_000;
+
+/// Whether the ledger already has what an operator's command asks for.
+#[must_use]
+#[allow(clippy::wildcard_enum_match_arm, reason = "few commands come from operators")]
+pub fn is_in_force(ledger: &Ledger, command: &Command) -> bool {
+    let has_same_end = |until_ms: Option<u64>, for_ms: Option<u64>| {
+        let end_ms = |for_ms: u64| ledger.clock_ms().saturating_add(for_ms);
+        let [old_ms, new_ms] = [until_ms, for_ms.map(end_ms)].map(|ms| ms.unwrap_or(u64::MAX));
+        old_ms.abs_diff(new_ms) <= REPEAT_TOLERANCE_MS
+    };
+    let site_record = |name| ledger.sites().find(|(site, _)| *site == name).map(|(_, site)| site);
+    let last_event = |ledger: &Ledger| ledger.events().next_back().map(|event| event.number);
+    let enrollment = ledger.cloud().enrollment();
+    match command {
+        Command::DrainSite { site, for_ms } => site_record(site)
+            .and_then(|site| site.drain.as_ref())
+            .is_some_and(|drain| has_same_end(drain.until_ms, *for_ms)),
+        Command::ResumeSite { site, .. } => site_record(site).is_some_and(|site| site.drain.is_none()),
+        Command::Activate { set, for_ms, .. } => {
+            ledger.backup_state(set).iter().flat_map(|backup| &backup.causes).any(|cause| {
+                matches!(cause, ActivationCause::Operator { until_ms } if has_same_end(*until_ms, *for_ms))
+            })
+        }
+        Command::StandDown { set } => {
+            ledger.sets().get(set).is_some_and(|set| set.state == SetState::Standby)
+        }
+        Command::Place { set, placement, .. } => {
+            let current = ledger.placement(set).map(|(_, current)| current);
+            ledger.sets().get(set).is_some() && current.unwrap_or(&Placement::default()) == placement
+        }
+        Command::SetTwoSites(decision) => ledger.two_sites() == decision,
+        Command::SetTimings { timings, .. } => ledger.timings() == Some(*timings),
+        Command::Remove { node } => ledger.node(*node).is_some_and(|node| node.removed),
+        Command::RevokeCertificate { id, .. } => ledger.revoked_certificates().contains(id),
+        Command::InstallEntitlement { envelope, .. } => {
+            ledger.installed_entitlement().is_some_and(|installed| installed.envelope == *envelope)
+        }
+        Command::Cloud(CloudCommand::SetUrls { urls }) => {
+            enrollment.is_some_and(|enrollment| enrollment.urls() == urls)
+        }
+        Command::Cloud(CloudCommand::Enroll { urls, code, .. }) => {
+            enrollment.is_some_and(|enrollment| enrollment.has_used(code) && enrollment.urls() == urls)
+        }
+        // These record an event only if they change something.
+        Command::Fence { .. }
+        | Command::Unfence { .. }
+        | Command::Cloud(CloudCommand::InstallCertificate { .. }) => {
+            dry_run(ledger, command).is_ok_and(|after| last_event(&after) == last_event(ledger))
+        }
+        _ => false,
+    }
+}
+
+/// The sites that have a node which grants licenses, or will in a moment.
+#[must_use]
+pub fn granting_sites<'a>(ledger: &'a Ledger, voters: &VoterHealth) -> BTreeSet<&'a SiteName> {
+    let granting = ledger.nodes().filter(|(id, node)| {
+        let runs = ledger.is_live_and_connected(*id) || voters.0.get(id) == Some(&true);
+        runs && !node.removed && node.fence.is_none() && !node.is_witness()
+    });
+    granting.map(|(_, node)| &node.site).collect()
+}
+
+/// The units of each feature in all sets that each site may use. Rows with 0 are left out.
+#[must_use]
+pub fn capacities<'a>(
+    ledger: &'a Ledger,
+    voters: &VoterHealth,
+) -> BTreeMap<(&'a SiteName, &'a FeatureId), u64> {
+    let mut units = BTreeMap::new();
+    for site in granting_sites(ledger, voters) {
+        let specs = ledger.pools().values().map(|pool| &pool.spec);
+        for spec in specs.filter(|spec| ledger.sets().check_draw(spec, site).is_ok()) {
+            *units.entry((site, &spec.feature)).or_default() += spec.entitled.get();
+        }
+    }
+    units
+}
+
+#[must_use]
+pub fn capacity_changes(
+    before: &Ledger,
+    after: &Ledger,
+    voters: &VoterHealth,
+) -> Vec<CapacityChange> {
+    let [old, new] = [before, after].map(|ledger| capacities(ledger, voters));
+    let rows: BTreeSet<_> = old.keys().chain(new.keys()).collect();
+    let changes = rows.into_iter().map(|row @ (site, feature)| {
+        let [before, after] = [&old, &new].map(|units| units.get(row).copied().unwrap_or(0));
+        CapacityChange { site: (*site).clone(), feature: (*feature).clone(), before, after }
+    });
+    changes.filter(|change| change.before != change.after).collect()
+}
+
+/// The sites whose right to *draw* from a set, to take its free units, differs between the two ledgers.
+#[must_use]
+pub fn draw_changes(ledger: &Ledger, after: &Ledger) -> Vec<DrawChange> {
     let members = ledger.nodes().filter(|(_, node)| !node.removed);
     let sites: BTreeSet<&SiteName> = members.map(|(_, node)| &node.site).collect();
     let mut changes = Vec::new();
@@ -50,7 +157,7 @@ pub fn dry_run(
             }
         }
     }
-    Ok((after, changes))
+    changes
 }
 
 #[cfg(test)]
@@ -72,7 +179,9 @@ mod tests {
         let refusal = dry_run(&ledger, &drain).unwrap_err();
         assert_eq!(refusal, CommandRefusal::LastSite { site: "east".parse().unwrap() });
         open_next_lease(&mut ledger, 2, 1);
-        let (after, changes) = dry_run(&ledger, &drain).unwrap();
+        let after = dry_run(&ledger, &drain).unwrap();
+        assert!(is_in_force(&after, &drain) && !is_in_force(&ledger, &drain));
+        let changes = draw_changes(&ledger, &after);
         assert_eq!(after.version(), ledger.version() + 1);
         let changed = changes
             .iter()

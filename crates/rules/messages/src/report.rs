@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use leasehold_ledger::id::{
-    ClientId, FeatureId, PoolId, ShortText, SiteName, TenantId, TenantName,
+    ClientId, FeatureId, NodeId, PoolId, ShortText, SiteName, TenantId, TenantName,
 };
 use leasehold_ledger::units::Units;
 use leasehold_ledger::{AutonomyReport, is_default};
@@ -89,6 +89,25 @@ pub struct GrantorReport {
     /// For how long the node's current write to its log has been running. The node adds this.
     #[serde(default, skip_serializing_if = "is_default")]
     pub disk_wait_ms: u64,
+    /// The node adds this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub setup: Option<Box<SetupReport>>,
+}
+
+/// What shows whether a node is set up like the others.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetupReport {
+    pub time_zone: ShortText,
+    /// The settings that differed between the node and its file at the last SIGHUP, or why the file is not valid.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pending_settings: Option<ShortText>,
+    /// The members that the node's `cluster.members` lacks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unlisted_members: Vec<NodeId>,
+    /// The time since the node's metrics were last read, or since its start.
+    pub unscraped_ms: u64,
+    /// How often they were read since its start.
+    pub scrapes: u64,
 }
 
 /// What a node reports about tenants. It has its default without a policy.

@@ -3,6 +3,7 @@
 
 pub(crate) mod certify;
 mod clusters;
+pub(crate) mod console;
 mod events;
 pub(crate) mod keys;
 mod listing;
@@ -17,11 +18,18 @@ mod usage;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use clap::{Args, Subcommand};
+use leasehold_help::script::Code;
 use leasehold_office::file;
 use leasehold_office::operations::Office;
-use leasehold_office::store::{VendorDatabase, jobs};
+use leasehold_office::store::{ChangeTrail, VendorDatabase, jobs};
+
+use self::clusters::ClusterCommand;
+use self::console::{Conduct, Console, warn};
+use self::sales::{CustomerCommand, InstallationCommand, OrderCommand};
+use self::statements::StatementCommand;
 
 /// The folder with the vendor's database and keys.
 #[derive(Args)]
@@ -45,6 +53,8 @@ pub(crate) struct LicenseNodeDir {
         hide_env_values = true
     )]
     pub(crate) database: Option<String>,
+    #[arg(skip)]
+    pub(crate) trail: Option<Arc<ChangeTrail>>,
 }
 
 impl LicenseNodeDir {
@@ -67,7 +77,9 @@ impl LicenseNodeDir {
         &self,
         work: impl AsyncFnOnce(&Office) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
-        let office = Office { store: self.open_store().await?, actor: current_user() };
+        let mut store = self.open_store().await?;
+        store.trail.clone_from(&self.trail);
+        let office = Office { store, actor: current_user() };
         let result = work(&office).await;
         office.store.close().await;
         result
@@ -85,18 +97,18 @@ fn current_user() -> String {
 pub(crate) enum OfficeCommand {
     /// Adds and lists customers, and whom to call there if a cluster sends no reports.
     #[command(subcommand)]
-    Customer(sales::CustomerCommand),
+    Customer(CustomerCommand),
     /// Adds, shows and lists installations. An installation is what a customer runs as one cluster.
     #[command(subcommand)]
-    Installation(sales::InstallationCommand),
+    Installation(InstallationCommand),
     /// Places and lists orders. The cluster gets the changes in the reply to its next report.
     #[command(subcommand)]
-    Order(sales::OrderCommand),
+    Order(OrderCommand),
     /// Makes an activation code, and shows it this one time. It enrolls one cluster, once.
     Code(sales::CodeOptions),
     /// Lists clusters, prints their reports, retires clusters and clears their flags.
     #[command(subcommand)]
-    Cluster(clusters::ClusterCommand),
+    Cluster(ClusterCommand),
     /// Writes the newest entitlement of an installation to a file, to be installed by hand.
     Export(clusters::ExportOptions),
     /// Answers a report that you got as a file, from a cluster without a connection.
@@ -105,7 +117,7 @@ pub(crate) enum OfficeCommand {
     Usage(usage::UsageOptions),
     /// Closes months for billing, and prints their statements.
     #[command(subcommand)]
-    Statement(statements::StatementCommand),
+    Statement(StatementCommand),
     /// Lists who changed what, and the notices on which you must act.
     #[command(subcommand)]
     Event(events::EventCommand),
@@ -128,6 +140,38 @@ pub(crate) enum OfficeCommand {
 }
 
 impl OfficeCommand {
+    pub(crate) fn conduct(&self) -> Conduct {
+        match self {
+            Self::Customer(CustomerCommand::List { .. })
+            | Self::Installation(InstallationCommand::List { .. } | InstallationCommand::Show(_))
+            | Self::Order(OrderCommand::List { .. })
+            | Self::Cluster(
+                ClusterCommand::List(_)
+                | ClusterCommand::Reports { .. }
+                | ClusterCommand::Unknown(_)
+                | ClusterCommand::Series { .. },
+            )
+            | Self::Usage(_)
+            | Self::Statement(StatementCommand::Show { .. } | StatementCommand::List(_))
+            | Self::Event(events::EventCommand::List { .. })
+            | Self::Token(tokens::TokenCommand::List(_))
+            | Self::Person(people::PersonCommand::List(_))
+            | Self::Silent(_) => Conduct::Lists,
+            Self::Order(OrderCommand::Place(_)) => Conduct::Previews,
+            Self::Statement(StatementCommand::Close { .. }) => Conduct::ClosesMonth,
+            Self::Customer(_)
+            | Self::Installation(_)
+            | Self::Code(_)
+            | Self::Cluster(_)
+            | Self::Statement(_)
+            | Self::Token(_)
+            | Self::Person(_)
+            | Self::Link(_) => Conduct::ChangesDatabase,
+            Self::Event(_) => Conduct::Prints,
+            Self::Export(_) | Self::Exchange(_) | Self::Backup { .. } => Conduct::WritesFiles,
+        }
+    }
+
     #[allow(clippy::wildcard_enum_match_arm, reason = "few commands write a file")]
     pub(crate) fn output_path(&self) -> Option<&Path> {
         match self {
@@ -150,7 +194,7 @@ pub(crate) enum OfficeOutcome {
 pub(crate) async fn run(
     folder: &LicenseNodeDir,
     command: &OfficeCommand,
-    out: &mut impl Write,
+    out: &mut Console,
 ) -> anyhow::Result<OfficeOutcome> {
     folder.with_office(async |office| dispatch(folder, office, command, out).await).await
 }
@@ -159,7 +203,7 @@ async fn dispatch(
     folder: &LicenseNodeDir,
     office: &Office,
     command: &OfficeCommand,
-    out: &mut impl Write,
+    out: &mut Console,
 ) -> anyhow::Result<OfficeOutcome> {
     match command {
         OfficeCommand::Customer(command) => {
@@ -195,7 +239,7 @@ async fn back_up(
     folder: &LicenseNodeDir,
     office: &Office,
     to: &Path,
-    out: &mut impl Write,
+    out: &mut Console,
 ) -> anyhow::Result<()> {
     let path = if leasehold_host::is_stream(to) {
         office.store.stream_backup(to, &folder.dir).await.map(|()| to.to_owned())?
@@ -209,7 +253,7 @@ async fn back_up(
     };
     // The backup of a read-only replica, or from a full disk, is still a good one.
     if let Err(error) = recorded.await {
-        writeln!(std::io::stderr(), "warning: the backup's time is not recorded: {error:#}")?;
+        warn(Code::Incomplete, &format!("the backup's time is not recorded: {error:#}"));
     }
     Ok(writeln!(out, "copied to {}", path.display())?)
 }

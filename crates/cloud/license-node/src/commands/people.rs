@@ -3,11 +3,13 @@
 use std::io::Write;
 
 use clap::{Args, Subcommand};
+use leasehold_help::script::{Code, say};
 use leasehold_office::access::StaffRole;
 use leasehold_office::calendar::timestamp;
 use leasehold_office::operations::Office;
 use leasehold_office::store::people::SignInKind;
 
+use super::console::Console;
 use super::listing::{ListOptions, Listing};
 
 #[derive(Subcommand)]
@@ -41,7 +43,7 @@ pub(crate) struct LinkOptions {
 pub(super) async fn run(
     office: &Office,
     command: &PersonCommand,
-    out: &mut impl Write,
+    out: &mut Console,
 ) -> anyhow::Result<()> {
     match command {
         PersonCommand::Add { name, role } => {
@@ -70,12 +72,15 @@ pub(super) async fn run(
 pub(super) async fn print_link(
     office: &Office,
     options: &LinkOptions,
-    out: &mut impl Write,
+    out: &mut Console,
 ) -> anyhow::Result<()> {
     let secret = office.make_link(&options.name).await?;
-    writeln!(out, "{}/sign-in?link={secret}", options.url)?;
+    let link = format!("{}/sign-in?link={secret}", options.url);
+    writeln!(out, "{link}")?;
+    out.set_field("link", link);
     let minutes = SignInKind::Link.lifetime_s() / 60;
-    Ok(writeln!(std::io::stderr(), "the link works once, within {minutes} minutes")?)
+    say(Code::Note, &format!("the link works once, within {minutes} minutes"));
+    Ok(())
 }
 
 fn parse_origin(text: &str) -> Result<String, &'static str> {

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{bail, ensure};
 use clap::Args;
+use leasehold_help::script::{Code, say};
 use leasehold_office::contracts::issuer::OrderChange;
 use leasehold_office::contracts::sets_file::SetsFile;
 use leasehold_office::file;
@@ -16,6 +17,8 @@ use leasehold_office::text::escape_unprintable;
 use leasehold_types::entitlement::Date;
 use leasehold_types::limits::ENTITLEMENT_BYTES_MAX;
 use leasehold_types::names::{FeatureId, SetName};
+
+use super::console::Console;
 
 #[derive(Args)]
 pub(crate) struct OrderOptions {
@@ -53,9 +56,6 @@ pub(crate) struct OrderOptions {
     /// How many days the cluster may go without contact to the vendor, 60 or more.
     #[arg(long, value_name = "DAYS")]
     contact_days: Option<u32>,
-    /// Shows what the order would change, and changes nothing.
-    #[arg(long)]
-    dry_run: bool,
     /// Doesn't ask before the order is placed. Only a terminal is asked.
     #[arg(long)]
     yes: bool,
@@ -67,19 +67,34 @@ pub(crate) struct OrderOptions {
 pub(super) async fn place(
     office: &Office,
     options: &OrderOptions,
-    out: &mut impl Write,
+    out: &mut Console,
 ) -> anyhow::Result<()> {
     let mut stderr = std::io::stderr();
     let request = options.to_request()?;
+    let orders = office.orders(options.installation).await?;
+    if orders.iter().any(|order| order.reference == request.reference) {
+        // This fails unless the request only repeats that order.
+        let conditions =
+            OrderConditions { fingerprint: None, accepts_losses: false, may_repeat: true };
+        let PlacedOrder { serial, .. } =
+            office.place_order(options.installation, &request, conditions).await?;
+        out.set_field("serial", serial);
+        return Ok(writeln!(
+            out,
+            "entitlement {serial}: unchanged, because this order was placed before"
+        )?);
+    }
     let preview = office.preview_order(options.installation, &request).await?;
-    for line in &preview.lines {
+    out.set_field("preview", preview.lines.clone());
+    for line in preview.lines.iter().filter(|_| !out.is_json) {
         writeln!(stderr, "{}", escape_unprintable(line))?;
     }
-    if options.dry_run {
+    if out.is_dry_run() {
+        out.set_differs(true);
         return Ok(writeln!(out, "nothing was changed, because of --dry-run")?);
     }
     let has_terminal = std::io::stdin().is_terminal() && stderr.is_terminal();
-    let needs_confirmation = has_terminal && !options.yes;
+    let needs_confirmation = has_terminal && !options.yes && !out.is_json;
     if needs_confirmation {
         write!(stderr, "Place this order? [y/N] ")?;
         let mut answer = String::new();
@@ -92,6 +107,10 @@ pub(super) async fn place(
     let conditions = OrderConditions { fingerprint, accepts_losses, may_repeat: false };
     let PlacedOrder { serial, delivery, .. } =
         office.place_order(options.installation, &request, conditions).await?;
+    out.set_field("serial", serial);
+    if let Delivery::Migration(Some(code)) = &delivery {
+        out.set_field("code", code.to_string());
+    }
     let delivery = match delivery {
         Delivery::NextReport(cluster) => {
             format!("cluster {cluster} gets it with its next exchange")
@@ -160,7 +179,7 @@ fn read_sets(path: &Path, has_contact_days_option: bool) -> anyhow::Result<SetsF
     let lacks_option = file.contact_days.is_some() && !has_contact_days_option;
     let of_days = lacks_option.then_some("contact_days has no effect: give --contact-days");
     for warning in file.warnings.iter().map(String::as_str).chain(of_days) {
-        writeln!(std::io::stderr(), "{}: {warning}", path.display())?;
+        say(Code::Configuration, &format!("{}: {warning}", path.display()));
     }
     Ok(file)
 }

@@ -8,6 +8,7 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use leasehold_help::script::{Code, say};
 use leasehold_office::calendar::timestamp;
 use leasehold_office::contracts::issuer::OrderChange;
 use leasehold_office::operations::Office;
@@ -16,6 +17,7 @@ use leasehold_office::store::sales::CustomerKey;
 use leasehold_office::text::{join, quoted};
 use leasehold_types::entitlement::Date;
 
+use super::console::{Console, warn};
 use super::listing::Listing;
 use super::overview::{self, ShowOptions};
 use super::place_order::{self, OrderOptions};
@@ -117,18 +119,19 @@ pub(crate) struct CodeOptions {
 pub(super) async fn run_customer_command(
     office: &Office,
     command: &CustomerCommand,
-    out: &mut impl Write,
+    out: &mut Console,
 ) -> anyhow::Result<()> {
     match command {
         CustomerCommand::Keep { name, contact } => {
             let id = office.save_customer(name, contact).await?;
+            out.set_field("customer", id);
             writeln!(out, "customer {id}: {name}")?;
-            warn(office.duplicate_warning(name).await?)?;
+            warn_of(office.duplicate_warning(name).await?);
         }
         CustomerCommand::Rename { from, to } => {
             office.rename_customer(from, to).await?;
             writeln!(out, "renamed {} to {}", quoted(from), quoted(to))?;
-            warn(office.duplicate_warning(to).await?)?;
+            warn_of(office.duplicate_warning(to).await?);
         }
         CustomerCommand::List { json } => {
             let mut listing = Listing::new(&["customer", "contact"], *json, out);
@@ -144,14 +147,15 @@ pub(super) async fn run_customer_command(
 pub(super) async fn run_installation_command(
     office: &Office,
     command: &InstallationCommand,
-    out: &mut impl Write,
+    out: &mut Console,
 ) -> anyhow::Result<()> {
     match command {
         InstallationCommand::Add { customer, name, legacy, sets } => {
             let read = |reference| place_order::read_request(reference, sets.as_deref(), None);
             let legacy = legacy.as_deref().map(read).transpose()?;
-            warn(office.feature_warnings(legacy.as_ref()).await?)?;
+            warn_of(office.feature_warnings(legacy.as_ref()).await?);
             let id = office.add_installation(customer, name, legacy.as_ref()).await?;
+            out.set_field("installation", id);
             Ok(writeln!(out, "installation {id}")?)
         }
         InstallationCommand::Change { installation, customer, name } => {
@@ -194,7 +198,7 @@ pub(super) async fn run_installation_command(
 pub(super) async fn run_order_command(
     office: &Office,
     command: &OrderCommand,
-    out: &mut impl Write,
+    out: &mut Console,
 ) -> anyhow::Result<()> {
     match command {
         OrderCommand::Place(options) => place_order::place(office, options, out).await,
@@ -214,8 +218,8 @@ pub(super) async fn run_order_command(
     }
 }
 
-fn warn(warnings: impl IntoIterator<Item = String>) -> std::io::Result<()> {
-    warnings.into_iter().try_for_each(|text| writeln!(std::io::stderr(), "warning: {text}"))
+fn warn_of(warnings: impl IntoIterator<Item = String>) {
+    warnings.into_iter().for_each(|text| warn(Code::Risk, &text));
 }
 
 /// Describes a change in a few words, for `order list`.
@@ -239,30 +243,32 @@ fn describe_change(change: &OrderChange) -> String {
 pub(super) async fn create_activation_code(
     office: &Office,
     options: &CodeOptions,
-    out: &mut impl Write,
+    out: &mut Console,
 ) -> anyhow::Result<()> {
     let CodeOptions { installation: id, days: valid_days, spare } = *options;
     let kind = if spare { CodeKind::Spare } else { CodeKind::Ordinary { valid_days } };
     let issued = office.issue_code(id, kind).await?;
     writeln!(out, "{}", issued.code)?;
-    let mut stderr = std::io::stderr();
+    out.set_field("code", issued.code.to_string());
     if issued.voids_earlier_code {
-        writeln!(stderr, "the earlier {}code is void", if spare { "spare " } else { "" })?;
+        say(Code::Risk, &format!("the earlier {}code is void", if spare { "spare " } else { "" }));
     }
     if !spare && let Some(cluster) = issued.endangered_cluster {
-        writeln!(
-            stderr,
-            "warning: cluster {} runs {} of {}, and last reported at {}. If another cluster enrolls \
+        warn_of([format!(
+            "cluster {} runs {} of {}, and last reported at {}. If another cluster enrolls \
              with this code, the running one is retired and will stop granting. For a test \
              lab, add an installation",
             cluster.id,
             quoted(&issued.installation.name),
             quoted(&issued.installation.customer),
             timestamp(cluster.last_report_at)
-        )?;
+        )]);
     }
     if !spare && !issued.had_spare_code {
-        writeln!(stderr, "also give the customer a spare code: `license-node code {id} --spare`")?;
+        say(
+            Code::Note,
+            &format!("also give the customer a spare code: `license-node code {id} --spare`"),
+        );
     }
     Ok(())
 }

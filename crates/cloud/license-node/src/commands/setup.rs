@@ -17,6 +17,7 @@ use leasehold_office::store::transfer::{self, MoveSummary};
 use leasehold_office::store::{VendorDatabase, suspension};
 use leasehold_office::vault::{Vault, files};
 
+use super::console::Console;
 use super::keys::{self, KeysCommand, RotateOptions};
 use super::{LicenseNodeDir, current_user};
 
@@ -27,7 +28,7 @@ pub(crate) enum SetupCommand {
         /// Your own root key, which signs key sets. Without this option, a new key is made.
         #[arg(long, value_name = "FILE")]
         root: Option<PathBuf>,
-        /// Makes only what is missing, and succeeds if nothing is.
+        /// Also makes a new, empty database if only the keys exist.
         #[arg(long)]
         if_needed: bool,
     },
@@ -61,7 +62,7 @@ pub(crate) enum SetupCommand {
 pub(crate) async fn run(
     folder: &LicenseNodeDir,
     command: &SetupCommand,
-    out: &mut impl Write,
+    out: &mut Console,
 ) -> anyhow::Result<()> {
     match command {
         SetupCommand::Init { root, if_needed } => {
@@ -90,18 +91,17 @@ pub(crate) async fn run(
     }
 }
 
-async fn move_database(
-    folder: &LicenseNodeDir,
-    to: &str,
-    out: &mut impl Write,
-) -> anyhow::Result<()> {
+async fn move_database(folder: &LicenseNodeDir, to: &str, out: &mut Console) -> anyhow::Result<()> {
     let to = (!to.eq_ignore_ascii_case("sqlite")).then(|| to.parse()).transpose()?;
     let url = folder.database.as_deref();
     let MoveSummary { target, rows } =
         transfer::move_database(&folder.dir, url, &folder.keys_path(), to, &current_user()).await?;
     match rows {
         Some(rows) => writeln!(out, "moved {rows} rows to {target}, and compared them")?,
-        None => return Ok(writeln!(out, "the data is in {target} already")?),
+        None => {
+            out.set_differs(false);
+            return Ok(writeln!(out, "the data is in {target} already")?);
+        }
     }
     let next_step = match target {
         Location::Postgres(_) => {
@@ -115,7 +115,7 @@ async fn move_database(
     )?)
 }
 
-async fn restore(folder: &LicenseNodeDir, from: &Path, out: &mut impl Write) -> anyhow::Result<()> {
+async fn restore(folder: &LicenseNodeDir, from: &Path, out: &mut Console) -> anyhow::Result<()> {
     folder.create()?;
     let url = folder.database.as_deref();
     let summary =
@@ -195,13 +195,15 @@ async fn init(
     folder: &LicenseNodeDir,
     root: Option<&Path>,
     if_needed: bool,
-    out: &mut impl Write,
+    out: &mut Console,
 ) -> anyhow::Result<()> {
     let keys_folder = folder.keys_path();
     files::check_ownership(&keys_folder)?;
     let had_keys = files::key_set_path(&keys_folder).exists();
+    let is_ready = had_keys && folder.open_store().await.is_ok();
+    out.set_differs(!is_ready);
     ensure!(
-        if_needed || !had_keys,
+        if_needed || is_ready || !had_keys,
         "{} exists already: choose another --dir, or run `license-node restore` if only the database is lost",
         keys_folder.display()
     );
@@ -236,7 +238,7 @@ async fn init(
         let [private, public] = files::root_paths(&keys_folder);
         writeln!(
             out,
-            "clusters trust {}: `cluster.trust`, or `leasehold cluster init --trust`",
+            "give {} to your customers, for `leasehold setup --trust`",
             public.display()
         )?;
         writeln!(

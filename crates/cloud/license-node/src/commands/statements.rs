@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
+use leasehold_help::script::{Code, Effect, say};
 use leasehold_office::billing::by_set::{SetRow, UNDELIVERED_NOTE};
 use leasehold_office::billing::csv::write_csv;
 use leasehold_office::billing::{Statement, UnreportedCluster};
@@ -12,7 +13,9 @@ use leasehold_office::calendar::Month;
 use leasehold_office::file;
 use leasehold_office::operations::Office;
 use leasehold_office::text::join;
+use serde::Serialize;
 
+use super::console::Console;
 use super::listing::{ListOptions, Listing};
 
 #[derive(Subcommand)]
@@ -22,9 +25,6 @@ pub(crate) enum StatementCommand {
     Close {
         /// The month after the newest statement, such as 2027-01.
         month: Month,
-        /// Prints the statement as it would be now, and closes nothing.
-        #[arg(long)]
-        dry_run: bool,
         #[command(flatten)]
         format: StatementFormat,
     },
@@ -60,23 +60,38 @@ pub(crate) struct StatementFormat {
     json: bool,
 }
 
+#[derive(Serialize)]
+struct StatementOutput<'a> {
+    #[serde(flatten)]
+    statement: &'a Statement,
+    #[serde(flatten)]
+    effect: Option<Effect>,
+}
+
 /// Enough for some 700,000 rows in both tables together.
 const FILE_BYTES_MAX: usize = 256 << 20;
 
 pub(super) async fn run(
     office: &Office,
     command: &StatementCommand,
-    out: &mut impl Write,
+    out: &mut Console,
 ) -> anyhow::Result<()> {
     match command {
-        StatementCommand::Close { month, dry_run: true, format } => {
-            format.write(&office.preview_statement(*month).await?, out)
-        }
-        StatementCommand::Close { month, dry_run: false, format } => {
-            format.write(&office.close_statement(*month).await?, out)
+        StatementCommand::Close { month, format } => {
+            let is_closed = office.statements().await?.iter().any(|closed| closed.month == *month);
+            out.set_differs(!is_closed);
+            let statement = if is_closed {
+                say(Code::Note, &format!("unchanged: {month} is closed already"));
+                office.statement(*month, None).await?
+            } else if out.is_dry_run() {
+                office.preview_statement(*month).await?
+            } else {
+                office.close_statement(*month).await?
+            };
+            format.write(&statement, Some(out.effect()), out)
         }
         StatementCommand::Show { month, customer, format } => {
-            format.write(&office.statement(*month, customer.as_deref()).await?, out)
+            format.write(&office.statement(*month, customer.as_deref()).await?, None, out)
         }
         StatementCommand::List(options) => {
             let mut listing =
@@ -92,21 +107,31 @@ pub(super) async fn run(
             listing.finish()
         }
         StatementCommand::Import { file: path } => {
-            let statement = file::read_json(path, FILE_BYTES_MAX, "a statement in JSON")?;
-            office
-                .import_statement(&statement)
-                .await
-                .with_context(|| path.display().to_string())?;
+            let statement: Statement =
+                file::read_json(path, FILE_BYTES_MAX, "a statement in JSON")?;
+            let stored = office.statement(statement.month, None).await.ok();
+            if serde_json::to_value(stored)? != serde_json::to_value(&statement)? {
+                office
+                    .import_statement(&statement)
+                    .await
+                    .with_context(|| path.display().to_string())?;
+            }
             Ok(writeln!(out, "{} is closed, as the file says", statement.month)?)
         }
     }
 }
 
 impl StatementFormat {
-    fn write(&self, statement: &Statement, out: &mut impl Write) -> anyhow::Result<()> {
+    fn write(
+        &self,
+        statement: &Statement,
+        effect: Option<Effect>,
+        out: &mut impl Write,
+    ) -> anyhow::Result<()> {
         let mut out = BufWriter::new(out);
         if self.json {
-            serde_json::to_writer_pretty(&mut out, statement).map_err(io::Error::from)?;
+            serde_json::to_writer_pretty(&mut out, &StatementOutput { statement, effect })
+                .map_err(io::Error::from)?;
             writeln!(out)?;
         } else if self.csv {
             write_csv(statement, self.by_set, &mut out)?;

@@ -3,11 +3,13 @@
 use std::io::Write;
 
 use clap::{Subcommand, value_parser};
+use leasehold_help::script::{Code, say};
 use leasehold_office::access::StaffRole;
 use leasehold_office::calendar::timestamp;
 use leasehold_office::operations::Office;
 use leasehold_office::text::quoted;
 
+use super::console::Console;
 use super::listing::{ListOptions, Listing};
 
 #[derive(Subcommand)]
@@ -35,11 +37,24 @@ pub(crate) enum TokenCommand {
 pub(super) async fn run(
     office: &Office,
     command: &TokenCommand,
-    out: &mut impl Write,
+    out: &mut Console,
 ) -> anyhow::Result<()> {
     match command {
         TokenCommand::Add { name, role, days } => {
+            let tokens = office.tokens().await?;
+            if tokens
+                .iter()
+                .any(|token| token.name == *name && token.role == *role && !token.has_expired())
+            {
+                let text = format!(
+                    "the token {} exists, and can't be shown again: for another one, revoke it first",
+                    quoted(name)
+                );
+                say(Code::SecretNotRepeated, &text);
+                return Ok(());
+            }
             let secret = office.add_token(name, *role, *days).await?;
+            out.set_field("token", secret.as_str());
             Ok(writeln!(out, "{secret}")?)
         }
         TokenCommand::List(options) => {

@@ -15,3 +15,4 @@ mod mistakes;
 mod office;
 mod postgres;
 mod safe_defaults;
+mod scripts;

@@ -25,7 +25,6 @@ use crate::calendar::Month;
 pub(crate) type Counts = [i64; 3];
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct Statement {
     pub month: Month,
     /// The statement that this one continues.

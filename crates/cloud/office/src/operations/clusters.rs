@@ -177,6 +177,11 @@ impl Office {
     ) -> anyhow::Result<Option<ClusterId>> {
         let mut transaction = self.write().await?;
         let installation = sales::installation(&mut transaction, installation).await?;
+        if installation.cluster == Some(cluster)
+            && clusters::find(&mut transaction, cluster).await?.is_some()
+        {
+            return Ok(None);
+        }
         check_replaces(&mut transaction, cluster, &installation).await?;
         if !unknown_clusters::adopt(&mut transaction, cluster, installation.id).await? {
             let message = format!("no unknown cluster {cluster} has reported");
@@ -195,11 +200,15 @@ impl Office {
     ) -> anyhow::Result<()> {
         let mut transaction = self.write().await?;
         let installation = clusters::get(&mut transaction, cluster).await?.installation;
+        let totals = series::list_totals(&mut transaction, cluster).await?;
+        if totals.iter().any(|known| known.id == series.to_string() && known.is_billed == billed) {
+            return Ok(());
+        }
         if !series::set_billed(&mut transaction, cluster, series, billed).await? {
             let message = format!("cluster {cluster} has no series {series}");
             bail!(NotFound.of("series", message).see(&format!("cluster series {cluster}")));
         }
-        if !billed && series::list_totals(&mut transaction, cluster).await?.len() == 1 {
+        if !billed && totals.len() == 1 {
             let message = format!(
                 "{series} is the only series of cluster {cluster}, so it has the production's \
                  usage. A rehearsal has its own series, and is billed only if it reports"

@@ -9,10 +9,12 @@ use super::orders::{OrderRequest, store_order};
 use crate::calendar::today;
 use crate::contracts::effects::describe_new_features;
 use crate::contracts::issuer::apply_order;
+use crate::event::Activity;
 use crate::paging::{ListPage, PageRequest};
 use crate::rejection::{Rejecting as _, Rejection};
 use crate::store::clusters::{self, ClusterRecord};
 use crate::store::codes::{self, CodeKind};
+use crate::store::events;
 use crate::store::owners;
 use crate::store::sales::{
     self, Customer, CustomerFilter, CustomerKey, Installation, InstallationFilter,
@@ -45,6 +47,10 @@ impl Office {
     pub async fn save_customer(&self, name: &str, contact: &str) -> anyhow::Result<i64> {
         check_customer(Some(name), Some(contact), None)?;
         let mut transaction = self.write().await?;
+        let known = sales::customer(&mut transaction, CustomerKey::Name(name)).await;
+        if let Some(same) = known.ok().filter(|known| known.contact == contact) {
+            return Ok(same.id);
+        }
         let id = sales::upsert_customer(&mut transaction, name, contact).await?;
         transaction.commit().await?;
         Ok(id)
@@ -93,7 +99,11 @@ impl Office {
     pub async fn rename_customer(&self, from: &str, to: &str) -> anyhow::Result<()> {
         check_name("the new name", to).rejecting("name")?;
         let mut transaction = self.write().await?;
-        let customer = sales::customer(&mut transaction, CustomerKey::Name(from)).await?;
+        let renaming = Activity::CustomerRenamed { from: from.into(), to: to.into() };
+        let customer = match sales::customer(&mut transaction, CustomerKey::Name(from)).await {
+            Err(_) if events::has_happened(&mut transaction, &renaming).await? => return Ok(()),
+            found => found?,
+        };
         sales::rename_customer(&mut transaction, &customer, to).await?;
         transaction.commit().await
     }
@@ -123,6 +133,13 @@ impl Office {
         name: &str,
         legacy: Option<&OrderRequest>,
     ) -> anyhow::Result<i64> {
+        let reference = legacy.map(|order| order.reference.as_str());
+        let is_same = |known: &Installation| {
+            known.customer == customer && known.name == name && known.legacy.as_deref() == reference
+        };
+        if let Some(same) = self.installations().await?.into_iter().find(is_same) {
+            return Ok(same.id);
+        }
         Ok(self.add_installation_for(CustomerKey::Name(customer), name, legacy).await?.id)
     }
 

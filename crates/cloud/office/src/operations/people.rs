@@ -25,6 +25,9 @@ impl Office {
             quoted(&name)
         );
         let mut transaction = self.write().await?;
+        if people::find(&mut transaction, &name).await?.is_some_and(|person| person.role == role) {
+            return Ok(name);
+        }
         people::upsert(&mut transaction, &name, role).await?;
         let event = Activity::PersonSaved { person: name.clone(), role: role.as_str() };
         events::record(&mut transaction, None, &event).await?;
@@ -35,7 +38,11 @@ impl Office {
     /// Also ends the person's links and sessions.
     pub async fn remove_person(&self, name: &str) -> anyhow::Result<()> {
         let mut transaction = self.write().await?;
-        let person = known_name(&mut transaction, name).await?;
+        let removal = Activity::PersonRemoved { person: people::stored_name(name) };
+        let person = match known_name(&mut transaction, name).await {
+            Err(_) if events::has_happened(&mut transaction, &removal).await? => return Ok(()),
+            found => found?,
+        };
         people::remove(&mut transaction, &person).await?;
         events::record(&mut transaction, None, &Activity::PersonRemoved { person }).await?;
         transaction.commit().await

@@ -273,7 +273,12 @@ async fn stage_backup(
 
     let pool = sqlite::pool_options(1).connect_lazy_with(sqlite::options(staged_path)?);
     let begin = async || {
-        anyhow::Ok(WriteTransaction { transaction: pool.begin().await?, actor: actor.into() })
+        anyhow::Ok(WriteTransaction {
+            summaries: Vec::new(),
+            trail: None,
+            transaction: pool.begin().await?,
+            actor: actor.into(),
+        })
     };
     let is_carried_over = suspension::carry_over(replaced, begin().await?).await.is_ok();
     let mut transaction = begin().await?;

@@ -78,6 +78,7 @@ pub(crate) async fn record_once<E: Event>(
     .bind(event.to_string())
     .bind(tagged["details"].to_string());
     let is_new = insert.execute(&mut **transaction).await?.rows_affected() > 0;
+    transaction.summaries.extend(is_new.then(|| event.to_string()));
     if is_new && E::IS_NOTICE {
         tracing::warn!(installation, "{event}");
     }
@@ -96,6 +97,17 @@ pub(crate) async fn record_or_count(
         update.bind(key).execute(&mut **transaction).await?;
     }
     Ok(())
+}
+
+/// Whether this has happened before. So a repeated removal differs from a mistyped name.
+pub(crate) async fn has_happened(
+    connection: &mut Connection,
+    event: &impl Event,
+) -> anyhow::Result<bool> {
+    let tagged = serde_json::to_value(event)?;
+    let query = sqlx::query("SELECT number FROM events WHERE kind = $1 AND details = $2 LIMIT 1");
+    let query = query.bind(tagged["kind"].as_str()).bind(tagged["details"].to_string());
+    Ok(query.fetch_optional(connection).await?.is_some())
 }
 
 pub async fn exists(connection: &mut Connection, key: &str) -> anyhow::Result<bool> {

@@ -64,8 +64,8 @@ pub mod usage;
 use std::fs::File;
 use std::ops::{Deref, DerefMut};
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -88,11 +88,43 @@ pub struct WriteTransaction {
     transaction: Transaction<'static, Any>,
     /// Who makes the changes, for their events.
     actor: String,
+    /// The summaries of this transaction's events.
+    summaries: Vec<String>,
+    trail: Option<Arc<ChangeTrail>>,
 }
 
 impl WriteTransaction {
+    /// In a dry run, this rolls back.
     pub async fn commit(self) -> anyhow::Result<()> {
-        Ok(self.transaction.commit().await?)
+        let Some(trail) = self.trail else { return Ok(self.transaction.commit().await?) };
+        if trail.is_dry_run {
+            self.transaction.rollback().await?;
+        } else {
+            self.transaction.commit().await?;
+        }
+        if self.actor != SERVER_ACTOR {
+            trail.summaries.lock().unwrap_or_else(PoisonError::into_inner).extend(self.summaries);
+        }
+        Ok(())
+    }
+}
+
+/// What one command has changed, or would change. Each change has an event, so no event means no change.
+#[derive(Debug, Default)]
+pub struct ChangeTrail {
+    pub is_dry_run: bool,
+    summaries: Mutex<Vec<String>>,
+}
+
+impl ChangeTrail {
+    #[must_use]
+    pub fn new(is_dry_run: bool) -> Self {
+        Self { is_dry_run, summaries: Mutex::default() }
+    }
+
+    #[must_use]
+    pub fn summaries(&self) -> Vec<String> {
+        self.summaries.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
@@ -120,6 +152,8 @@ pub struct VendorDatabase {
     _folder_lock: Option<Arc<File>>,
     /// PostgreSQL has refused to tell its timeline. It would log each further attempt.
     hides_timeline: Arc<AtomicBool>,
+    /// Only a command has one.
+    pub trail: Option<Arc<ChangeTrail>>,
 }
 
 /// A server's three background tasks leave one of these for reports.
@@ -172,7 +206,14 @@ impl VendorDatabase {
                 (url.pool(1), url.pool(READERS))
             }
         };
-        Ok(Self { writer, readers, location, _folder_lock: None, hides_timeline: Arc::default() })
+        Ok(Self {
+            writer,
+            readers,
+            location,
+            _folder_lock: None,
+            hides_timeline: Arc::default(),
+            trail: None,
+        })
     }
 
     /// Closes the database. If no other program has a SQLite file open, only that file remains.
@@ -228,7 +269,12 @@ impl VendorDatabase {
         };
         let result = self.writer.begin_with(begin).await;
         let transaction = result.with_context(|| format!("{} can't be written", self.location))?;
-        Ok(WriteTransaction { transaction, actor: actor.to_owned() })
+        Ok(WriteTransaction {
+            transaction,
+            actor: actor.to_owned(),
+            summaries: Vec::new(),
+            trail: self.trail.clone(),
+        })
     }
 }
 

@@ -25,7 +25,9 @@ pub async fn begin(transaction: &mut WriteTransaction) -> anyhow::Result<()> {
 }
 
 pub async fn end(mut transaction: WriteTransaction) -> anyhow::Result<()> {
-    ensure!(is_suspended(&mut transaction).await?, "nothing waits for a confirmation");
+    if !is_suspended(&mut transaction).await? {
+        return Ok(());
+    }
     jobs::finish(&mut transaction, MARKER).await?;
     events::record(&mut transaction, None, &Activity::RestoreConfirmed {}).await?;
     transaction.commit().await

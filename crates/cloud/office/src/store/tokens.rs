@@ -11,6 +11,7 @@ use crate::access::StaffRole;
 use crate::calendar::now_s;
 use crate::event::Activity;
 use crate::keys;
+use crate::rejection::RejectionKind::NotFound;
 use crate::text::quoted;
 
 /// Lets people and secret scanners recognize a token.
@@ -56,12 +57,16 @@ pub async fn generate(
 
 pub(crate) async fn revoke(transaction: &mut WriteTransaction, name: &str) -> anyhow::Result<()> {
     let delete = sqlx::query("DELETE FROM tokens WHERE name = $1").bind(name);
+    let event = Activity::TokenRevoked { name: name.into() };
+    if delete.execute(&mut **transaction).await?.rows_affected() > 0 {
+        return events::record(transaction, None, &event).await;
+    }
+    let message = format!("no token is called {}", quoted(name));
     ensure!(
-        delete.execute(&mut **transaction).await?.rows_affected() > 0,
-        "no token is called {}: see `license-node token list`",
-        quoted(name)
+        events::has_happened(transaction, &event).await?,
+        NotFound.of("name", message).see("token list")
     );
-    events::record(transaction, None, &Activity::TokenRevoked { name: name.into() }).await
+    Ok(())
 }
 
 /// Also finds a token that has expired.

@@ -161,19 +161,22 @@ impl NodeContext {
 
     /// The cluster's voters, and whether each one answers this node.
     pub async fn poll_voters(&self) -> VoterHealth {
-        self.probe_voters(false).await
+        self.probe_voters(false).await.0
     }
 
     /// Like [`NodeContext::poll_voters`], for a page that must not wait for a frozen node. A voter
     /// behind a slow link may count as silent.
     pub async fn survey_voters(&self) -> VoterHealth {
+        self.survey_with_stopping().await.0
+    }
+
+    /// Like [`NodeContext::survey_voters`]. Also returns the other voters that answer, but are being stopped.
+    pub async fn survey_with_stopping(&self) -> (VoterHealth, BTreeSet<NodeId>) {
         self.probe_voters(true).await
     }
 
-    async fn probe_voters(&self, gives_up_early: bool) -> VoterHealth {
+    async fn probe_voters(&self, gives_up_early: bool) -> (VoterHealth, BTreeSet<NodeId>) {
         let voters = self.consensus.status().voters.into_keys();
-        // A node that is being stopped answers `Ok(false)`. That is an answer too, so its value
-        // is not checked.
         let probes = voters.map(async |voter| {
             let probe = async { self.peers.probe(voter).await.ok() };
             let answer = async {
@@ -183,9 +186,24 @@ impl NodeContext {
                     probe.await
                 }
             };
-            (voter, voter == self.node || answer.await.is_some())
+            (voter, if voter == self.node { Some(true) } else { answer.await })
         });
-        VoterHealth(join_all(probes).await.into_iter().collect())
+        let answers = join_all(probes).await;
+        let stopping = answers.iter().filter(|(_, keeps_running)| *keeps_running == Some(false));
+        let reachable = answers.iter().map(|(voter, answer)| (*voter, answer.is_some()));
+        (VoterHealth(reachable.collect()), stopping.map(|(voter, _)| *voter).collect())
+    }
+
+    /// The members whose addresses this node's `cluster.members` lacks, if it has that list.
+    #[must_use]
+    pub fn unlisted_members(&self) -> Vec<NodeId> {
+        let Some(formation) = &self.formation else { return Vec::new() };
+        let status = self.consensus.status();
+        let is_listed = |address: &str| {
+            formation.members().iter().any(|it| it.as_str().eq_ignore_ascii_case(address))
+        };
+        let members = status.voters.iter().chain(&status.learners);
+        members.filter(|(_, peer)| !is_listed(&peer.address)).map(|(node, _)| *node).collect()
     }
 
     /// The last known leader, even if it is down. Unlike [`NodeContext::leader`], this does not ask

@@ -12,6 +12,8 @@
 
 use std::time::Duration;
 
+use leasehold_analysis::loss::VoterHealth;
+use leasehold_analysis::preview::is_in_force;
 use leasehold_consensus::{
     AdmissionProgress, ConsensusStatus as RaftStatus, JoinConflict, Peer, ProposeError,
 };
@@ -136,6 +138,8 @@ impl Membership {
         order: OperatorOrder,
     ) -> Result<bool, MembershipError> {
         if change == MembershipChange::Remove && node == self.node {
+            self.require_ready_leader()?;
+            self.wait_for_quorum_without(node).await?;
             self.transfer_leadership().await;
         }
         self.require_ready_leader()?;
@@ -156,14 +160,19 @@ impl Membership {
             }
             MembershipChange::Remove => {
                 let _change_guard = self.change_lock.lock().await;
+                let was_member = !self.is_removed(node)
+                    || self.consensus.committed_status().member(node).is_some();
                 self.remove(node, order).await?;
+                return Ok(was_member);
             }
             MembershipChange::SetAddress { peer_address } => {
                 let _change_guard = self.change_lock.lock().await;
-                self.set_address(node, peer_address, order).await?;
+                return self.set_address(node, peer_address, order).await;
             }
-            MembershipChange::Fence { powered_off } => self.fence(node, powered_off, order).await?,
-            MembershipChange::DeclareGone => self.declare_gone(node, order).await?,
+            MembershipChange::Fence { powered_off } => {
+                return self.fence(node, powered_off, order).await;
+            }
+            MembershipChange::DeclareGone => return self.declare_gone(node, order).await,
             MembershipChange::StepDown => return self.step_down(node).await,
             MembershipChange::Unfence => {
                 let is_unfenced = |ledger: &Ledger| {
@@ -247,22 +256,10 @@ impl Membership {
         node: NodeId,
         order: OperatorOrder,
     ) -> Result<(), MembershipError> {
-        let status = self.consensus.committed_status();
-        let is_last_voter = status.voters.len() == 1 && status.voters.contains_key(&node);
-        if is_last_voter {
-            return Err(refused(format!("node {node} is the last voter: stop it instead")));
-        }
+        self.wait_for_quorum_without(node).await?;
         if node == self.node {
             let reason = format!("node {node} leads, and could not hand leadership over");
             return Err(MembershipError::NotExecuted { reason });
-        }
-        let started_at = Instant::now();
-        while let Err(no_quorum) = self.require_quorum_without(node, &status) {
-            // A new leader may not have answers from all voters yet.
-            if started_at.elapsed() > QUORUM_WAIT_TIMEOUT {
-                return Err(no_quorum);
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
         }
         // Get the node's license usage into the ledger's totals while it is still a member.
         self.context.flush_usage(node).await;
@@ -275,6 +272,19 @@ impl Membership {
         self.remove_from_raft(node).await
     }
 
+    /// A new leader may not have answers from all voters yet.
+    async fn wait_for_quorum_without(&self, node: NodeId) -> Result<(), MembershipError> {
+        let status = self.consensus.committed_status();
+        let started_at = Instant::now();
+        loop {
+            let checked = self.require_quorum_without(node, &status);
+            if checked.is_ok() || started_at.elapsed() > QUORUM_WAIT_TIMEOUT {
+                return checked;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// Changes a member's address, if the member answers there. With a wrong address, the member
     /// would never get the log again.
     async fn set_address(
@@ -282,7 +292,7 @@ impl Membership {
         node: NodeId,
         address: Address,
         order: OperatorOrder,
-    ) -> Result<(), MembershipError> {
+    ) -> Result<bool, MembershipError> {
         let status = self.consensus.committed_status();
         let Some(member) = status.member(node) else {
             return Err(refused(format!("node {node} is no member: let it join first")));
@@ -290,12 +300,14 @@ impl Membership {
         let Some((cluster, _)) = self.consensus.membership_state().generation() else {
             return Err(refused("this node belongs to no cluster yet"));
         };
-        if member.address != address.as_str() {
-            let peer = Peer { address: address.to_string(), ..member.clone() };
-            self.call_back(cluster, node, &peer).await?;
-            with_change_timeout(self.consensus.set_peer(node, peer)).await?;
+        if member.address == address.as_str() {
+            return Ok(false);
         }
-        self.record_event(node, MemberChange::AddressChanged { at: address }, order).await
+        let peer = Peer { address: address.to_string(), ..member.clone() };
+        self.call_back(cluster, node, &peer).await?;
+        with_change_timeout(self.consensus.set_peer(node, peer)).await?;
+        self.record_event(node, MemberChange::AddressChanged { at: address }, order).await?;
+        Ok(true)
     }
 
     /// Records a change of Raft's membership in the event log, because Raft does not
@@ -333,23 +345,15 @@ impl Membership {
         if !status.voters.contains_key(&node) {
             return Ok(());
         }
-        let remaining: Vec<NodeId> =
-            status.voters.keys().copied().filter(|voter| *voter != node).collect();
-        if remaining.iter().all(|voter| self.is_removed(*voter)) {
+        let reachable = self.consensus.reachable_nodes();
+        let voters = status.voters.keys().map(|voter| (*voter, reachable.contains(voter)));
+        VoterHealth(voters.collect()).check_removal(node).map_err(refused)?;
+        if status.voters.keys().all(|voter| *voter == node || self.is_removed(*voter)) {
             return Err(refused(format!(
                 "node {node} is the last voter, because all others are being removed"
             )));
         }
-        let reachable = self.consensus.reachable_nodes();
-        let up = remaining.iter().filter(|voter| reachable.contains(voter)).count();
-        if up > remaining.len() / 2 {
-            return Ok(());
-        }
-        Err(refused(format!(
-            "without node {node} only {up} of {} voters would be up: start or remove those that \
-             are down first",
-            remaining.len()
-        )))
+        Ok(())
     }
 
     /// Fences the node's newest lease, which its epoch number identifies. `powered_off`: the
@@ -359,30 +363,38 @@ impl Membership {
         node: NodeId,
         powered_off: bool,
         order: OperatorOrder,
-    ) -> Result<(), MembershipError> {
+    ) -> Result<bool, MembershipError> {
         let epoch = self.consensus.read(|replica| replica.ledger.view(node).newest_epoch);
         if powered_off {
             self.require_powered_off(node).await?;
         }
-        self.commit(with_order(order, Command::Fence { node, epoch, powered_off })).await
+        let fence = Command::Fence { node, epoch, powered_off };
+        let was_so = self.consensus.read(|replica| is_in_force(&replica.ledger, &fence));
+        // The commit also proves that this node still leads.
+        self.commit(with_order(order, fence)).await?;
+        Ok(!was_so)
     }
 
     async fn declare_gone(
         &self,
         node: NodeId,
         order: OperatorOrder,
-    ) -> Result<(), MembershipError> {
+    ) -> Result<bool, MembershipError> {
         let powered_off = true;
-        self.fence(node, powered_off, order.clone()).await?;
+        let is_new_fence = self.fence(node, powered_off, order.clone()).await?;
         if !self.consensus.read(|replica| replica.ledger.holds_unlimited(node)) {
-            return Ok(());
+            return Ok(is_new_fence);
         }
-        self.commit(with_order(order, Command::Holder { node, step: HolderStep::DeclareGone }))
-            .await
+        let gone = Command::Holder { node, step: HolderStep::DeclareGone };
+        self.commit(with_order(order, gone)).await?;
+        Ok(true)
     }
 
     /// Refuses the statement that a machine is off, if its node answers this one.
-    async fn require_powered_off(&self, node: NodeId) -> Result<(), MembershipError> {
+    ///
+    /// # Errors
+    /// The node answers.
+    pub async fn require_powered_off(&self, node: NodeId) -> Result<(), MembershipError> {
         let is_running = node == self.node
             || self.describe_member(node).await.is_some_and(|answer| answer.node_id == node.0);
         if !is_running {

@@ -43,7 +43,7 @@ enum HistoryVerdict {
 }
 
 impl Membership {
-    /// Removes a member, and returns warnings about what may be lost with it. `audit_entry` is this
+    /// Removes a member, and returns whether it was one, and warnings about what may be lost with it. `audit_entry` is this
     /// node's entry for the request.
     ///
     /// # Errors
@@ -53,7 +53,7 @@ impl Membership {
         leaving: NodeId,
         order: OperatorOrder,
         audit_entry: Option<v1::AuditEntry>,
-    ) -> Result<Vec<String>, Status> {
+    ) -> Result<(bool, Vec<String>), Status> {
         let mut warnings = Vec::new();
         let members = self.context.members();
         // Otherwise the leader refuses the removal, or only completes an earlier one.
@@ -71,11 +71,13 @@ impl Membership {
             }
         }
         let audit_entry = audit_entry.filter(|_| leaving == self.node);
-        self.change_with_audit_entry(leaving, MembershipChange::Remove, order, audit_entry).await?;
+        let was_member = self
+            .change_with_audit_entry(leaving, MembershipChange::Remove, order, audit_entry)
+            .await?;
         for warning in &warnings {
             tracing::warn!("{warning}");
         }
-        Ok(warnings)
+        Ok((was_member, warnings))
     }
 
     /// At the leader: stores the audit entry with which `node` has asked for its own removal, if the

@@ -21,6 +21,11 @@ impl Membership {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
 
+    #[must_use]
+    pub fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Relaxed)
+    }
+
     /// If this node leads, makes another voter the leader, so that no node has to
     /// wait for an election.
     pub async fn transfer_leadership(&self) {

@@ -22,6 +22,9 @@ use axum::http::{StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use leasehold_clock::Clock;
+use leasehold_ledger::time::Moment;
+use leasehold_node::observations::Observations;
 use leasehold_transport::{Listener, PeerInfo, serve_http};
 use scrapes::ScrapeCoalescer;
 use tokio_util::sync::CancellationToken;
@@ -38,6 +41,8 @@ pub struct HttpState {
     pub readiness: Readiness,
     /// If true, a client without a certificate gets no metrics, and only the verdict of each probe.
     pub requires_certificate: bool,
+    /// Counts the scrapes.
+    pub observations: Option<Observations>,
 }
 
 /// Serves the endpoints until `stop`, then lets the requests in flight finish.
@@ -100,6 +105,9 @@ async fn metrics(
             "metrics need a client certificate, such as one with the role viewer\n",
         )
             .into_response();
+    }
+    if let Some(observations) = &state.observations {
+        observations.record_scrape(Moment(Clock::Steady.now()));
     }
     let content_type = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
     (content_type, scrapes.get_or_render(|| state.telemetry.render()).await).into_response()

@@ -23,6 +23,7 @@ struct TestHttpServer {
 fn start() -> TestHttpServer {
     let readiness = Readiness::requiring(&["leader", "storage"]);
     let state = HttpState {
+        observations: None,
         telemetry: test_telemetry().clone(),
         readiness: readiness.clone(),
         requires_certificate: false,

@@ -124,6 +124,7 @@ fn cluster() {
 fn raft() {
     describe_gauge!("leasehold_server_version", "1; the label is this node's version.");
     describe_gauge!("leasehold_cluster_info", "1; the label is the id of this node's cluster.");
+    describe_gauge!("leasehold_member_info", "1; the labels are a member's id and name.");
     describe_gauge!("leasehold_node_info", "1; the labels are this node's id and site.");
     describe_gauge!("leasehold_node_is_development", "1 if this node runs with `serve --dev`.");
     describe_gauge!("leasehold_server_has_leader", "1 if this node leads or reaches the leader.");

@@ -30,6 +30,7 @@ use leasehold_consensus::{Consensus, ConsensusStatus};
 use leasehold_grantor::GrantorStatus;
 use leasehold_ledger::Divergence;
 use leasehold_ledger::id::NodeId;
+use leasehold_ledger::id::ShortText;
 use leasehold_ledger::time::Moment;
 use leasehold_node::actors::history::cluster_time_s;
 use leasehold_node::actors::node_context::NodeContext;
@@ -263,6 +264,11 @@ impl Monitor {
         observations.set_certificates(self.certificates.earliest_expiries());
         observations.set_access(self.certificates.access_report(&self.context.clients));
         observations.set_disk_sync(self.context.consensus.sync_latency_p90());
+        let unlisted_members = self.context.unlisted_members();
+        observations.update_setup(|setup| {
+            setup.time_zone = ShortText::from_text_lossy(self.context.calendar.time_zone_name());
+            setup.unlisted_members = unlisted_members;
+        });
         observations.set_rejected_engines(self.rejected_engines.list());
     }
 

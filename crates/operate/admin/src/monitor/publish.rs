@@ -37,6 +37,9 @@ pub(super) fn node_info(node: NodeId, purpose: Purpose, ledger: &Ledger) {
     if let Some(site) = ledger.site_of(node) {
         gauge!("leasehold_node_info", &member_labels(node, site)).set(1.0);
     }
+    for (id, member) in ledger.nodes().filter(|(_, member)| !member.removed) {
+        gauge!("leasehold_member_info", "member" => id.to_string(), "member_name" => member.name.to_string()).set(1.0);
+    }
 }
 
 pub(super) fn raft(status: &ConsensusStatus, node: NodeId, leader: Option<NodeId>) {

@@ -11,7 +11,7 @@ use leasehold_wire::v1;
 use leasehold_wire::v1::certification_server::Certification;
 use tonic::{Request, Response, Status};
 
-use crate::service::orders::{commit_order, parse_order, wait_until_applied};
+use crate::service::orders::{carry_out, parse_order};
 use crate::service::vendor_file::to_utf8;
 
 #[derive(Clone)]
@@ -31,9 +31,8 @@ impl Certification for CertificationService {
         ClusterCertificate::parse(&certificate)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let install = Command::Cloud(CloudCommand::InstallCertificate { certificate });
-        commit_order(&self.context, parse_order(&request, reason)?, install).await?;
-        wait_until_applied(&self.context.consensus, Ledger::is_certified).await;
-        Ok(Response::new(v1::InstallClusterCertificateResponse {}))
+        let was_so = carry_out(&self.context, parse_order(&request, reason)?, install).await?;
+        Ok(Response::new(v1::InstallClusterCertificateResponse { was_so }))
     }
 }
 

@@ -13,7 +13,7 @@ use leasehold_wire::v1::client_certificates_server::ClientCertificates;
 use leasehold_wire::{parse_field, v1};
 use tonic::{Request, Response, Status};
 
-use super::orders::{commit_order, parse_order, require_cluster};
+use super::orders::{carry_out, parse_order, require_cluster};
 
 #[derive(Clone)]
 pub(crate) struct ClientCertificatesService {
@@ -46,9 +46,10 @@ impl ClientCertificates for ClientCertificatesService {
             return Err(lockout_warning(&others));
         }
         let holder = ShortText::from_text_lossy(&describe_holder(revoked.first()));
-        commit_order(&self.context, order, Command::RevokeCertificate { id, holder }).await?;
+        let was_so =
+            carry_out(&self.context, order, Command::RevokeCertificate { id, holder }).await?;
         self.context.clients.revoke(&BTreeSet::from([id]));
-        Ok(Response::new(v1::RevokeCertificateResponse {}))
+        Ok(Response::new(v1::RevokeCertificateResponse { was_so }))
     }
 }
 

@@ -22,15 +22,17 @@ use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::actors::now;
 use leasehold_node::purpose::Purpose;
 use leasehold_node::random::random;
-use leasehold_types::exchange::{ActivationCode, Report};
+use leasehold_types::exchange::{ActivationCode, KeySet, Report};
 use leasehold_types::limits::{CLOUD_URLS_MAX, KEY_SET_BYTES_MAX, SEALED_REPLY_BYTES_MAX};
 use leasehold_wire::v1;
 use leasehold_wire::v1::cloud_server::Cloud;
+use leasehold_wire::v1::preview_change_request::Change;
 use tonic::{Request, Response, Status};
 
+use crate::service::changes;
 use crate::service::not_bootstrapped;
 use crate::service::orders::{
-    commit_order, commit_with_retry, parse_order, refusal_status, wait_until_applied,
+    carry_out, commit_with_retry, parse_order, refusal_status, wait_until_applied,
 };
 use crate::service::usage::ledger_with_journals;
 use crate::service::vendor_file::to_utf8;
@@ -61,11 +63,8 @@ impl Cloud for CloudService {
             });
         }
         let command = CloudCommand::Enroll { urls, code, identity };
-        commit_order(&self.context, parse_order(&request, reason)?, Command::Cloud(command))
-            .await?;
-        let is_applied = |ledger: &Ledger| ledger.cloud().enrollment().is_some();
-        wait_until_applied(&self.context.consensus, is_applied).await;
-        Ok(Response::new(v1::EnrolResponse {}))
+        let was_so = self.commit_cloud_order(&request, reason, command).await?;
+        Ok(Response::new(v1::EnrolResponse { was_so }))
     }
 
     async fn cloud_status(
@@ -98,10 +97,10 @@ impl Cloud for CloudService {
         &self,
         request: Request<v1::SetCloudUrlsRequest>,
     ) -> Result<Response<v1::SetCloudUrlsResponse>, Status> {
-        let v1::SetCloudUrlsRequest { urls, reason } = request.get_ref();
-        let set_urls = CloudCommand::SetUrls { urls: parse_urls(urls)? };
-        self.commit_cloud_order(&request, reason, set_urls).await?;
-        Ok(Response::new(v1::SetCloudUrlsResponse {}))
+        let change = Change::SetCloudUrls(request.get_ref().clone());
+        let was_so =
+            changes::make(&self.context, &request, &request.get_ref().reason, change).await?;
+        Ok(Response::new(v1::SetCloudUrlsResponse { was_so }))
     }
 
     async fn renew_identity(
@@ -120,6 +119,16 @@ impl Cloud for CloudService {
         let v1::InstallVendorKeysRequest { keys, reason } = request.get_ref();
         require_length("keys", keys.len(), KEY_SET_BYTES_MAX)?;
         let envelope = to_utf8(keys);
+        let in_force =
+            self.context.consensus.read(|replica| replica.ledger.cloud().keys().cloned());
+        if let Some(keys) =
+            in_force.filter(|keys| KeySet::decode_unverified(&envelope).as_ref() == Ok(keys))
+        {
+            return Ok(Response::new(v1::InstallVendorKeysResponse {
+                version: keys.version,
+                was_so: true,
+            }));
+        }
         // The version of the parsing rules that all members support.
         let parser = self.context.consensus.read(|replica| replica.ledger.exchange_parser());
         let verified_keys = self
@@ -131,7 +140,7 @@ impl Cloud for CloudService {
             verified_keys.map_err(|error| Status::invalid_argument(error.to_string()))?.version;
         let install = CloudCommand::InstallKeys { envelope, parser };
         self.commit_cloud_order(&request, reason, install).await?;
-        Ok(Response::new(v1::InstallVendorKeysResponse { version }))
+        Ok(Response::new(v1::InstallVendorKeysResponse { version, was_so: false }))
     }
 
     async fn sample_report(
@@ -224,15 +233,14 @@ impl CloudService {
         })
     }
 
-    /// Commits `command` together with the operator's name and reason.
+    /// Commits `command` together with the operator's name and reason. Returns whether it was in force already.
     async fn commit_cloud_order<T>(
         &self,
         request: &Request<T>,
         reason: &str,
         command: CloudCommand,
-    ) -> Result<(), Status> {
-        let order = parse_order(request, reason)?;
-        commit_order(&self.context, order, Command::Cloud(command)).await.map(drop)
+    ) -> Result<bool, Status> {
+        carry_out(&self.context, parse_order(request, reason)?, Command::Cloud(command)).await
     }
 
     /// Commits a command that is not attributed to an operator.
@@ -305,7 +313,7 @@ fn wire_failure(failure: &FailedAttempt) -> v1::CloudFailure {
     v1::CloudFailure { node_id: node.0, url, step: step.as_str().to_owned(), text }
 }
 
-fn parse_urls(urls: &[String]) -> Result<Vec<Url>, Status> {
+pub(super) fn parse_urls(urls: &[String]) -> Result<Vec<Url>, Status> {
     if urls.len() > CLOUD_URLS_MAX {
         let count = urls.len();
         return Err(Status::invalid_argument(format!("urls: {count}, at most {CLOUD_URLS_MAX}")));

@@ -37,6 +37,7 @@ pub(crate) fn build_preview(before: &Ledger, after: &Ledger) -> v1::PreviewEntit
         before: sets::wire_sets(before),
         after: sets::wire_sets(after),
         warnings,
+        preview: None,
     }
 }
 

@@ -10,12 +10,9 @@
 //! committed through Raft to the ledger. The handler then waits until this node has applied the
 //! order, so that the operator's next read shows it.
 
-use std::time::Duration;
-
 use leasehold_analysis::loss::FailureDomain;
-use leasehold_analysis::preview::{self, DrawChange};
 use leasehold_clock::Clock;
-use leasehold_ledger::command::{Command, CommandRefusal};
+use leasehold_ledger::command::Command;
 use leasehold_ledger::id::{NodeId, SetName, SiteName};
 use leasehold_ledger::time::Moment;
 use leasehold_ledger::{
@@ -23,26 +20,25 @@ use leasehold_ledger::{
     SetState, SiteHealthRecord,
 };
 use leasehold_node::actors::node_context::NodeContext;
+use leasehold_node::membership::Membership;
 use leasehold_types::entitlement::SetKind;
 use leasehold_wire::v1::failover_server::Failover;
+use leasehold_wire::v1::preview_change_request::Change;
 use leasehold_wire::{parse_field, v1};
 use tonic::{Request, Response, Status};
 
-use crate::service::orders::{
-    commit_order, commit_order_idempotent, parse_order, refusal_status, wait_until_applied,
-};
+use crate::service::changes::{self, require_known};
+use crate::service::orders::{carry_out, parse_order};
 use crate::service::placement::{placement_from_wire, placement_warnings, wire_override};
+use crate::service::preview::Trial;
 use crate::service::sets::wire_set_state;
-use crate::service::{two_sites, what_if};
-
-/// The longest time limit that an operator may set on a drain or on a manual activation. A failover
-/// drill rarely needs even a day. An order that should last for more than a year needs no limit.
-const MAX_ORDER_DURATION: Duration = Duration::from_secs(365 * 86_400);
+use crate::service::{timings, two_sites, what_if};
 
 #[derive(Clone)]
 pub struct FailoverService {
     pub clock: Clock,
     pub context: NodeContext,
+    pub membership: Membership,
 }
 
 #[tonic::async_trait]
@@ -67,18 +63,18 @@ impl Failover for FailoverService {
             0 => FailureDomain::Site(parse_field("site", &query.site)?),
             node => FailureDomain::Node(NodeId(node)),
         };
-        let (reports, voters) =
-            tokio::join!(self.context.node_reports(), self.context.survey_voters());
-        let reports = reports.ok_or_else(|| {
-            Status::unavailable("the leader, which knows what nodes use, gave no answer")
-        })?;
-        self.context.consensus.read(|replica| {
-            require_known(&replica.ledger, &stopped)?;
-            // How it would stop: by a failure, by removal from the cluster, or by being fenced.
-            let departure = query.departure();
-            what_if::what_if(&replica.ledger, &stopped, departure, &voters, &reports)
-                .map(Response::new)
-        })
+        self.analyze_loss(&stopped, query.departure()).await.map(Response::new)
+    }
+
+    async fn preview_change(
+        &self,
+        request: Request<v1::PreviewChangeRequest>,
+    ) -> Result<Response<v1::PreviewChangeResponse>, Status> {
+        let change = request.into_inner().change;
+        let change =
+            change.ok_or_else(|| Status::unimplemented("this node knows no such change"))?;
+        let (_, preview) = self.try_out(&change).await?;
+        Ok(Response::new(v1::PreviewChangeResponse { preview: Some(preview) }))
     }
 
     async fn place_set(
@@ -96,24 +92,21 @@ impl Failover for FailoverService {
         };
         // This is a compare-and-swap. `after` is the number of the placement that the operator has
         // seen, and the ledger refuses the command if the set was placed again since then.
-        let command =
-            Command::Place { set: set.clone(), after: *after, placement: placement.clone() };
+        let command = Command::Place { set: set.clone(), after: *after, placement };
         if *dry_run {
-            let (ledger_after, changes) = self.preview(&command)?;
+            let trial = Trial::run(&self.context, &[command]).await?;
+            let warnings = placement_warnings(&trial.after, &set);
             return Ok(Response::new(v1::PlaceSetResponse {
-                warnings: placement_warnings(&ledger_after, &set),
-                changes,
+                preview: Some(trial.preview(warnings.clone())),
+                warnings,
+                changes: trial.draw_changes(),
+                was_so: false,
             }));
         }
-        commit_order(&self.context, order, command).await?;
-        let is_applied = |ledger: &Ledger| {
-            ledger.placement(&set).map(|(_, stored)| stored).unwrap_or(&Placement::default())
-                == &placement
-        };
-        wait_until_applied(&self.context.consensus, is_applied).await;
+        let was_so = carry_out(&self.context, order, command).await?;
         let warnings =
             self.context.consensus.read(|replica| placement_warnings(&replica.ledger, &set));
-        Ok(Response::new(v1::PlaceSetResponse { warnings, changes: Vec::new() }))
+        Ok(Response::new(v1::PlaceSetResponse { warnings, was_so, ..Default::default() }))
     }
 
     async fn set_two_sites(
@@ -121,113 +114,63 @@ impl Failover for FailoverService {
         request: Request<v1::SetTwoSitesRequest>,
     ) -> Result<Response<v1::SetTwoSitesResponse>, Status> {
         let order = parse_order(&request, &request.get_ref().reason)?;
-        let consensus = &self.context.consensus;
-        let (decision, was_so) = consensus.read(|replica| {
-            let decision = two_sites::decision(&replica.ledger, request.get_ref())?;
-            let was_so = *replica.ledger.two_sites() == decision;
-            Ok::<_, Status>((decision, was_so))
-        })?;
-        let command = Command::SetTwoSites(decision.clone());
-        let (ledger_after, _) = self.preview(&command)?;
-        if !request.get_ref().dry_run {
-            commit_order(&self.context, order, command).await?;
-            wait_until_applied(consensus, |ledger| *ledger.two_sites() == decision).await;
-        }
-        let homes = ledger_after.sets().iter().filter(|(_, set)| set.is_unlimited());
+        let decide = |replica: &Replica| two_sites::decision(&replica.ledger, request.get_ref());
+        let command = Command::SetTwoSites(self.context.consensus.read(decide)?);
+        let trial = Trial::run(&self.context, std::slice::from_ref(&command)).await?;
+        let preview = request.get_ref().dry_run.then(|| trial.preview(Vec::new()));
+        let was_so = match &preview {
+            Some(preview) => preview.was_so,
+            None => carry_out(&self.context, order, command).await?,
+        };
+        let homes = trial.after.sets().iter().filter(|(_, set)| set.is_unlimited());
         let homes = homes
             .filter_map(|(name, set)| Some((name.to_string(), set.home.as_ref()?.to_string())));
-        Ok(Response::new(v1::SetTwoSitesResponse { homes: homes.collect(), was_so }))
+        Ok(Response::new(v1::SetTwoSitesResponse { homes: homes.collect(), was_so, preview }))
     }
 
     async fn activate_set(
         &self,
         request: Request<v1::ActivateSetRequest>,
     ) -> Result<Response<v1::ActivateSetResponse>, Status> {
-        let v1::ActivateSetRequest { set, for_ms, reason, drill } = request.get_ref();
-        let set: SetName = parse_field("set", set)?;
-        let order = parse_order(&request, reason)?;
-        let for_ms = parse_time_limit(*for_ms)?;
-        let command = Command::Activate { set: set.clone(), for_ms, is_drill: *drill };
-        commit_order(&self.context, order, command).await?;
-        self.wait_for_state(&set, |state| state == SetState::Active).await;
-        Ok(Response::new(v1::ActivateSetResponse {}))
+        let change = Change::ActivateSet(request.get_ref().clone());
+        let was_so =
+            changes::make(&self.context, &request, &request.get_ref().reason, change).await?;
+        Ok(Response::new(v1::ActivateSetResponse { was_so }))
     }
 
     async fn stand_down_set(
         &self,
         request: Request<v1::StandDownSetRequest>,
     ) -> Result<Response<v1::StandDownSetResponse>, Status> {
-        let v1::StandDownSetRequest { set, reason } = request.get_ref();
-        let set: SetName = parse_field("set", set)?;
-        let order = parse_order(&request, reason)?;
-        let command = Command::StandDown { set: set.clone() };
-        let is_duplicate =
-            |refusal: &CommandRefusal| matches!(refusal, CommandRefusal::AlreadyOnStandby { .. });
-        let is_unchanged =
-            commit_order_idempotent(&self.context, order, command, is_duplicate).await?;
-        self.wait_for_state(&set, |state| state != SetState::Active).await;
-        Ok(Response::new(v1::StandDownSetResponse { was_so: is_unchanged }))
+        let change = Change::StandDownSet(request.get_ref().clone());
+        let was_so =
+            changes::make(&self.context, &request, &request.get_ref().reason, change).await?;
+        Ok(Response::new(v1::StandDownSetResponse { was_so }))
     }
 
     async fn drain_site(
         &self,
         request: Request<v1::DrainSiteRequest>,
     ) -> Result<Response<v1::DrainSiteResponse>, Status> {
-        let v1::DrainSiteRequest { site, for_ms, reason, dry_run } = request.get_ref();
-        let site: SiteName = parse_field("site", site)?;
-        let order = parse_order(&request, reason)?;
-        let for_ms = parse_time_limit(*for_ms)?;
-        let command = Command::DrainSite { site: site.clone(), for_ms };
-        if *dry_run {
-            let (_, changes) = self.preview(&command)?;
-            return Ok(Response::new(v1::DrainSiteResponse { changes, was_so: false }));
+        let change = Change::DrainSite(request.get_ref().clone());
+        if request.get_ref().dry_run {
+            let (trial, preview) = self.try_out(&change).await?;
+            let (changes, preview) = (trial.draw_changes(), Some(preview));
+            return Ok(Response::new(v1::DrainSiteResponse { changes, was_so: false, preview }));
         }
-        let is_duplicate = |refusal: &CommandRefusal| {
-            // The request repeats an existing drain only if both have the same time limit.
-            let is_drained = |ledger: &Ledger| is_drained_for(ledger, &site, for_ms);
-            matches!(refusal, CommandRefusal::SiteDrained { .. })
-                && self.context.consensus.read(|replica| is_drained(&replica.ledger))
-        };
-        let is_unchanged =
-            commit_order_idempotent(&self.context, order, command, is_duplicate).await?;
-        wait_until_applied(&self.context.consensus, |ledger| drain_number(ledger, &site).is_some())
-            .await;
-        Ok(Response::new(v1::DrainSiteResponse { changes: Vec::new(), was_so: is_unchanged }))
+        let was_so =
+            changes::make(&self.context, &request, &request.get_ref().reason, change).await?;
+        Ok(Response::new(v1::DrainSiteResponse { was_so, ..Default::default() }))
     }
 
     async fn resume_site(
         &self,
         request: Request<v1::ResumeSiteRequest>,
     ) -> Result<Response<v1::ResumeSiteResponse>, Status> {
-        let v1::ResumeSiteRequest { site, reason } = request.get_ref();
-        let site: SiteName = parse_field("site", site)?;
-        let order = parse_order(&request, reason)?;
-        // The command has the number of the drain that it ends, so that a delayed command can't end
-        // a newer drain. The number is 0 if this node's ledger shows no drain.
-        let drain_to_end = self.context.consensus.read(|replica| {
-            require_site(&replica.ledger, &site)?;
-            Ok::<_, Status>(drain_number(&replica.ledger, &site).unwrap_or(0))
-        })?;
-        let consensus = &self.context.consensus;
-        let command = Command::ResumeSite { site: site.clone(), drain: drain_to_end };
-        let is_duplicate = |refusal: &CommandRefusal| {
-            drain_to_end == 0 && matches!(refusal, CommandRefusal::SiteNotDrained { .. })
-        };
-        let is_unchanged =
-            commit_order_idempotent(&self.context, order, command, is_duplicate).await?;
-        if is_unchanged {
-            // `SiteNotDrained` only means that the site has no drain with the given number, here 0.
-            // If this node lags behind, the site may have a drain that the node has not applied
-            // yet. So wait briefly. If a drain appears, the command has not ended it, and the
-            // refusal is returned as an error. Otherwise there really was nothing to resume.
-            wait_until_applied(consensus, |ledger| drain_number(ledger, &site).is_some()).await;
-            if consensus.read(|replica| drain_number(&replica.ledger, &site).is_some()) {
-                return Err(refusal_status(&CommandRefusal::SiteNotDrained { site }));
-            }
-        } else {
-            wait_until_applied(consensus, |ledger| drain_number(ledger, &site).is_none()).await;
-        }
-        Ok(Response::new(v1::ResumeSiteResponse { was_so: is_unchanged }))
+        let change = Change::ResumeSite(request.get_ref().clone());
+        let was_so =
+            changes::make(&self.context, &request, &request.get_ref().reason, change).await?;
+        Ok(Response::new(v1::ResumeSiteResponse { was_so }))
     }
 }
 
@@ -246,16 +189,61 @@ impl FailoverService {
         }
     }
 
-    /// Dry-runs `command` on a copy of the ledger. Returns that copy, and the sites that would gain
-    /// or lose the right to take units from a set.
-    fn preview(&self, command: &Command) -> Result<(Ledger, Vec<v1::DrawChange>), Status> {
-        let ledger = self.context.consensus.read(|replica| replica.ledger.clone());
-        let (ledger_after, changes) = preview::dry_run(&ledger, command)
-            .map_err(|refusal| Status::failed_precondition(refusal.to_string()))?;
-        let changes = changes.into_iter().map(|DrawChange { site, set, may_draw }| {
-            v1::DrawChange { site: site.to_string(), set: set.to_string(), may_draw }
-        });
-        Ok((ledger_after, changes.collect()))
+    async fn analyze_loss(
+        &self,
+        lost: &FailureDomain,
+        departure: v1::Departure,
+    ) -> Result<v1::WhatIfResponse, Status> {
+        let (reports, (voters, mut stopping)) =
+            tokio::join!(self.context.node_reports(), self.context.survey_with_stopping());
+        let mut reports = reports.ok_or_else(|| {
+            Status::unavailable("the leader, which knows what nodes use, gave no answer")
+        })?;
+        stopping.extend(self.membership.is_stopping().then_some(self.context.node));
+        let voters = voters.after_failure(|node| stopping.contains(&node));
+        self.context.consensus.read(|Replica { ledger, .. }| {
+            require_known(ledger, lost)?;
+            stopping.retain(|node| !lost.contains(ledger, *node));
+            // Without these reports, the answer is not complete until the nodes' leases have ended.
+            reports.retain(|node, _| {
+                lost.contains(ledger, *node) || voters.0.get(node) != Some(&false)
+            });
+            let response = what_if::what_if(ledger, lost, departure, &voters, &reports)?;
+            Ok(v1::WhatIfResponse {
+                stopping_nodes: stopping.iter().map(|node| node.0).collect(),
+                ..response
+            })
+        })
+    }
+
+    /// Makes the change in a copy of the ledger, after the checks that the ledger can't make.
+    async fn try_out(&self, change: &Change) -> Result<(Trial, v1::Preview), Status> {
+        let commands = self.context.consensus.read(|replica| changes::commands(replica, change))?;
+        let mut warnings = Vec::new();
+        let mut departure = None;
+        for command in &commands {
+            if let Command::Fence { node, powered_off, .. } = command {
+                if *powered_off {
+                    self.membership.require_powered_off(*node).await?;
+                }
+                departure = Some((FailureDomain::Node(*node), v1::Departure::Fenced));
+            } else if let Command::Remove { node } = command {
+                departure = Some((FailureDomain::Node(*node), v1::Departure::Removed));
+            } else if let Command::SetTimings { timings, .. } = command {
+                warnings.extend(timings::restore_warning(*timings));
+            }
+        }
+        let trial = Trial::run(&self.context, &commands).await?;
+        if let Some((lost, departure)) = departure {
+            warnings.extend(
+                self.analyze_loss(&lost, departure)
+                    .await
+                    .into_iter()
+                    .flat_map(|loss| loss.warnings),
+            );
+        }
+        let preview = trial.preview(warnings);
+        Ok((trial, preview))
     }
 
     /// Returns the placement of `set`. The ledger keeps a placement after the vendor has dropped
@@ -269,64 +257,6 @@ impl FailoverService {
             ))
         })
     }
-
-    async fn wait_for_state(&self, set: &SetName, is_expected: impl Fn(SetState) -> bool) {
-        let is_applied =
-            |ledger: &Ledger| ledger.sets().get(set).is_none_or(|set| is_expected(set.state));
-        wait_until_applied(&self.context.consensus, is_applied).await;
-    }
-}
-
-/// An operator retries a drain if the response was lost. A drain for 1 hour that is retried after
-/// 10 s would end 10 s later than the original. So two drains are treated as the same order if
-/// their end times differ by at most this much.
-const RETRY_TOLERANCE_MS: u64 = 60_000;
-
-/// Whether operators have drained the site, and for as long as `for_ms` asks for.
-fn is_drained_for(ledger: &Ledger, name: &SiteName, for_ms: Option<u64>) -> bool {
-    let mut drains = ledger.sites().filter(|(site_name, _)| *site_name == name);
-    let drain = drains.find_map(|(_, site)| site.drain.as_ref());
-    drain.is_some_and(|drain| match (drain.until_ms, for_ms) {
-        (None, None) => true,
-        (Some(until_ms), Some(for_ms)) => {
-            until_ms.abs_diff(ledger.clock_ms().saturating_add(for_ms)) <= RETRY_TOLERANCE_MS
-        }
-        (Some(_), None) | (None, Some(_)) => false,
-    })
-}
-
-/// Parses how long an order stays in force. 0 becomes `None`: until an operator revokes it.
-fn parse_time_limit(for_ms: u64) -> Result<Option<u64>, Status> {
-    if u128::from(for_ms) > MAX_ORDER_DURATION.as_millis() {
-        return Err(Status::invalid_argument("for_ms: expected at most a year, or 0 for no end"));
-    }
-    Ok((for_ms > 0).then_some(for_ms))
-}
-
-fn require_site(ledger: &Ledger, name: &SiteName) -> Result<(), Status> {
-    if ledger.sites().any(|(site_name, _)| site_name == name) {
-        return Ok(());
-    }
-    Err(refusal_status(&CommandRefusal::UnknownSite { site: name.clone() }))
-}
-
-/// Rejects a site or node that is not part of the cluster.
-fn require_known(ledger: &Ledger, stopped: &FailureDomain) -> Result<(), Status> {
-    match stopped {
-        FailureDomain::Site(site) => require_site(ledger, site),
-        FailureDomain::Node(node) if ledger.node(*node).is_some_and(|record| !record.removed) => {
-            Ok(())
-        }
-        FailureDomain::Node(node) => {
-            Err(refusal_status(&CommandRefusal::UnknownNode { node: *node }))
-        }
-    }
-}
-
-/// The number of the order that drains a site. `None`: the site is not drained.
-fn drain_number(ledger: &Ledger, name: &SiteName) -> Option<u64> {
-    let (_, site) = ledger.sites().find(|(site_name, _)| *site_name == name)?;
-    Some(site.drain.as_ref()?.operator_override.number)
 }
 
 /// The state of all sites and backup sets, and the *episodes*: the periods in which a backup set

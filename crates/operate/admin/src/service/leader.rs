@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use leasehold_analysis::loss::VoterHealth;
 use leasehold_clock::Clock;
+use leasehold_ledger::Ledger;
 use leasehold_ledger::Replica;
 use leasehold_ledger::time::Moment;
 use leasehold_node::actors::node_context::NodeContext;
@@ -75,4 +76,20 @@ fn wire_leaderless(
         voters: voters.collect(),
         needed: u32::try_from(voter_health.quorum_size()).unwrap_or(u32::MAX),
     }
+}
+
+pub(super) fn members(ledger: &Ledger) -> Vec<v1::Member> {
+    let members = ledger.nodes().map(|(id, node)| {
+        let announced = node.announced.as_ref().filter(|_| !node.removed);
+        let admin_address = announced.and_then(|it| it.admin_address.clone());
+        let engine_address =
+            announced.and_then(|it| it.engine_address.clone()).filter(|_| !node.is_witness());
+        v1::Member {
+            node_id: id.0,
+            name: node.name.to_string(),
+            admin_address: admin_address.map_or_default(String::from),
+            engine_address: engine_address.map_or_default(String::from),
+        }
+    });
+    members.collect()
 }

@@ -233,7 +233,6 @@ mod tests {
             assert!(texts(&ledger, sites).contains("place spare --home west --autonomy unlimited"));
             place_at_home(&mut ledger, "spare", "west", UNLIMITED_AUTONOMY_MS);
             assert_eq!(texts(&ledger, sites), "");
-            assert!(ledger.placed_sets().is_empty());
         }
         for sites in [&["east"][..], &["east", "west", "west"], &["east", "west", "north"]] {
             assert!(!texts(&ledger_with_backup(sites), sites).contains("spare"), "{sites:?}");

@@ -13,6 +13,7 @@ pub(crate) mod access_status;
 pub mod audit;
 pub(crate) mod callers;
 pub mod certification;
+mod changes;
 pub(crate) mod client_certificates;
 pub(crate) mod clocks;
 pub mod cloud;
@@ -31,10 +32,12 @@ mod orders;
 mod placement;
 pub mod policy;
 mod pool_status;
+mod preview;
 pub(crate) mod readiness;
 pub mod recovery;
 mod set_warnings;
 pub(crate) mod sets;
+mod setup_warnings;
 pub(crate) mod status;
 pub mod tenant_usage;
 pub mod tenants;
@@ -49,12 +52,11 @@ use std::time::Duration;
 
 use events::wire_event;
 use leasehold_actor::CancellationToken;
-use leasehold_analysis::preview;
 use leasehold_clock::Clock;
 use leasehold_consensus::Consensus;
 use leasehold_ledger::Ledger;
 use leasehold_ledger::cloud::DAY_MS;
-use leasehold_ledger::command::{Command, CommandOutcome};
+use leasehold_ledger::command::Command;
 use leasehold_ledger::id::NodeId;
 use leasehold_ledger::time::Moment;
 use leasehold_node::actors::node_context::NodeContext;
@@ -67,8 +69,10 @@ use leasehold_storage::MembershipState;
 use leasehold_types::entitlement::{Entitlement, EntitlementError, key_id};
 use leasehold_types::limits::TRUSTED_KEYS_MAX;
 use leasehold_wire::v1::admin_server::Admin;
+use leasehold_wire::v1::preview_change_request::Change;
 use leasehold_wire::{parse_field, v1};
-use orders::{commit_order, commit_with_retry, parse_order, refusal_status, wait_until_applied};
+use orders::{carry_out, commit_with_retry, parse_order, refusal_status, wait_until_applied};
+use preview::Trial;
 use status::StatusSources;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -158,6 +162,14 @@ impl Admin for AdminService {
         ))
     }
 
+    async fn list_members(
+        &self,
+        _request: Request<v1::ListMembersRequest>,
+    ) -> Result<Response<v1::ListMembersResponse>, Status> {
+        let members = self.context.consensus.read(|replica| leader::members(&replica.ledger));
+        Ok(Response::new(v1::ListMembersResponse { members }))
+    }
+
     async fn list_sets(
         &self,
         _request: Request<v1::ListSetsRequest>,
@@ -181,18 +193,15 @@ impl Admin for AdminService {
         let order = parse_order(&request, reason)?;
         // The ledger validates the entitlement, too. Checking it here first keeps an invalid one
         // out of the log.
-        let is_new = self.check_entitlement(&envelope, *force)?;
+        let serial = self.check_entitlement(&envelope, *force)?;
         // The version of the parsing rules that all members support.
         let parser = self.context.consensus.read(|replica| replica.ledger.entitlement_parser());
         let install = Command::InstallEntitlement { envelope, parser };
-        let outcome = commit_order(&self.context, order, install).await?;
-        let CommandOutcome::Installed { serial } = outcome else {
-            return Err(Status::internal("the ledger gave another answer"));
-        };
-        if is_new {
+        let was_so = carry_out(&self.context, order, install).await?;
+        if !was_so {
             tracing::info!(serial, "an operator has installed an entitlement");
         }
-        Ok(Response::new(v1::InstallEntitlementResponse { serial }))
+        Ok(Response::new(v1::InstallEntitlementResponse { serial, was_so }))
     }
 
     async fn preview_entitlement(
@@ -203,11 +212,12 @@ impl Admin for AdminService {
         // A preview changes nothing, so it needs no confirmation by `--force`.
         let force = true;
         self.check_entitlement(&envelope, force)?;
-        let before = self.context.consensus.read(|replica| replica.ledger.clone());
-        let install = Command::InstallEntitlement { envelope, parser: before.entitlement_parser() };
-        let (after, _) =
-            preview::dry_run(&before, &install).map_err(|refusal| refusal_status(&refusal))?;
-        Ok(Response::new(entitlement_preview::build_preview(&before, &after)))
+        let parser = self.context.consensus.read(|replica| replica.ledger.entitlement_parser());
+        let trial =
+            Trial::run(&self.context, &[Command::InstallEntitlement { envelope, parser }]).await?;
+        let mut response = entitlement_preview::build_preview(&trial.before, &trial.after);
+        response.preview = Some(trial.preview(response.warnings.clone()));
+        Ok(Response::new(response))
     }
 
     async fn show_entitlement(
@@ -240,6 +250,7 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::JoinClusterResponse>, Status> {
         let v1::JoinClusterRequest { via, reason } = request.get_ref();
         let order = parse_order(&request, reason)?;
+        let was_so = self.context.members().contains(&self.context.node);
         let attempt = async || Ok(self.membership.join(via, &order).await?);
         let cluster = retry_during_election(JOIN_TIMEOUT, was_not_executed, attempt).await?;
         tracing::info!(%cluster, "this node has joined the cluster");
@@ -247,6 +258,7 @@ impl Admin for AdminService {
         Ok(Response::new(v1::JoinClusterResponse {
             cluster_id: cluster.0.to_vec().into(),
             warnings,
+            was_so,
         }))
     }
 
@@ -256,10 +268,15 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::AddNodeResponse>, Status> {
         let v1::AddNodeRequest { peer_address, reason } = request.get_ref();
         let order = parse_order(&request, reason)?;
+        let members = self.context.members();
         let attempt = async || Ok(self.membership.invite(peer_address, &order).await?);
         let node = retry_during_election(JOIN_TIMEOUT, was_not_executed, attempt).await?;
         let warnings = self.new_node_warnings(node).await;
-        Ok(Response::new(v1::AddNodeResponse { node_id: node.0, warnings }))
+        Ok(Response::new(v1::AddNodeResponse {
+            node_id: node.0,
+            warnings,
+            was_so: members.contains(&node),
+        }))
     }
 
     async fn promote_node(
@@ -281,10 +298,10 @@ impl Admin for AdminService {
         let order = parse_order(&request, reason)?;
         let audit_entry = request.extensions().get::<v1::AuditEntry>().cloned();
         let removal = self.membership.hand_over_and_remove(NodeId(*node_id), order, audit_entry);
-        let mut warnings = removal.await?;
+        let (was_member, mut warnings) = removal.await?;
         let kept = |ledger: &Ledger| member_warnings::kept_units_notice(ledger, NodeId(*node_id));
         warnings.extend(self.context.consensus.read(|replica| kept(&replica.ledger)));
-        Ok(Response::new(v1::RemoveNodeResponse { warnings }))
+        Ok(Response::new(v1::RemoveNodeResponse { warnings, was_so: !was_member }))
     }
 
     async fn fence_node(
@@ -296,15 +313,16 @@ impl Admin for AdminService {
         let node = NodeId(*node_id);
         let consensus = &self.context.consensus;
         if *gone {
-            self.membership.change(node, MembershipChange::DeclareGone, order).await?;
+            let was_so =
+                !self.membership.change(node, MembershipChange::DeclareGone, order).await?;
             wait_until_applied(consensus, |ledger| !ledger.holds_unlimited(node)).await;
-            return Ok(Response::new(v1::FenceNodeResponse::default()));
+            return Ok(Response::new(v1::FenceNodeResponse { warnings: Vec::new(), was_so }));
         }
         let change = MembershipChange::Fence { powered_off: *powered_off };
-        self.membership.change(node, change, order).await?;
+        let was_so = !self.membership.change(node, change, order).await?;
         let kept =
             consensus.read(|replica| member_warnings::kept_units_notice(&replica.ledger, node));
-        Ok(Response::new(v1::FenceNodeResponse { warnings: Vec::from_iter(kept) }))
+        Ok(Response::new(v1::FenceNodeResponse { warnings: Vec::from_iter(kept), was_so }))
     }
 
     async fn unfence_node(
@@ -337,8 +355,11 @@ impl Admin for AdminService {
         let change = MembershipChange::SetAddress {
             peer_address: parse_field("peer_address", peer_address)?,
         };
-        self.membership.change(NodeId(*node_id), change, parse_order(&request, reason)?).await?;
-        Ok(Response::new(v1::SetNodeAddressResponse {}))
+        let is_new = self
+            .membership
+            .change(NodeId(*node_id), change, parse_order(&request, reason)?)
+            .await?;
+        Ok(Response::new(v1::SetNodeAddressResponse { was_so: !is_new }))
     }
 
     async fn show_timings(
@@ -354,17 +375,12 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::SetTimingsRequest>,
     ) -> Result<Response<v1::SetTimingsResponse>, Status> {
-        // This is a compare-and-swap: `after` is the number of the last change that the operator
-        // has seen.
-        let v1::SetTimingsRequest { timings, after, reason } = request.get_ref();
-        let order = parse_order(&request, reason)?;
-        let parse_requested = |ledger: &Ledger| timings::parse_requested(ledger, *timings, *after);
-        let timings = self.context.consensus.read(|replica| parse_requested(&replica.ledger))?;
-        commit_order(&self.context, order, Command::SetTimings { after: *after, timings }).await?;
-        let is_applied = |ledger: &Ledger| ledger.timings() == Some(timings);
-        wait_until_applied(&self.context.consensus, is_applied).await;
-        let warnings = timings::restore_warning(timings).into_iter().collect();
-        Ok(Response::new(v1::SetTimingsResponse { warnings }))
+        let change = Change::SetTimings(request.get_ref().clone());
+        let was_so =
+            changes::make(&self.context, &request, &request.get_ref().reason, change).await?;
+        let timings = self.context.consensus.read(|replica| replica.ledger.timings());
+        let warnings = timings.and_then(timings::restore_warning).into_iter().collect();
+        Ok(Response::new(v1::SetTimingsResponse { warnings, was_so }))
     }
 
     async fn list_outages(
@@ -484,19 +500,18 @@ impl AdminService {
         warning.into_iter().collect()
     }
 
-    /// Validates the entitlement in the signed `envelope`. Returns `false` if it is already
-    /// installed.
+    /// Validates the entitlement in the signed `envelope`. Returns its serial.
     ///
     /// An entitlement limits how many days the cluster may go without contact with the vendor. If
     /// the cluster has already exceeded the new limit, installing would stop all new grants. So the
     /// entitlement is then rejected, unless `force` is set.
-    fn check_entitlement(&self, envelope: &[u8], force: bool) -> Result<bool, Status> {
+    fn check_entitlement(&self, envelope: &[u8], force: bool) -> Result<u64, Status> {
         self.context.consensus.read(|replica| {
             let ledger = &replica.ledger;
             let bootstrap_config = ledger.bootstrap_config().ok_or_else(not_bootstrapped)?;
             let installed = ledger.installed_entitlement();
-            if installed.is_some_and(|installed| installed.envelope == envelope) {
-                return Ok(false);
+            if let Some(installed) = installed.filter(|installed| installed.envelope == envelope) {
+                return Ok(installed.entitlement.serial);
             }
             let newer_than = ledger.entitlement_serial();
             let signers = ledger.entitlement_signers();
@@ -518,7 +533,7 @@ impl AdminService {
                      would grant no new licenses from now on. If you want that, add --force"
                 )));
             }
-            Ok(true)
+            Ok(entitlement.serial)
         })
     }
 

@@ -7,9 +7,10 @@
 
 use std::time::Duration;
 
+use leasehold_analysis::preview::is_in_force;
 use leasehold_consensus::Consensus;
 use leasehold_ledger::Ledger;
-use leasehold_ledger::command::{Command, CommandOutcome, CommandRefusal, OperatorOrder};
+use leasehold_ledger::command::{Command, CommandOutcome, OperatorOrder};
 use leasehold_ledger::id::ShortText;
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::membership::with_order;
@@ -54,20 +55,43 @@ pub(crate) async fn commit_order(
         .map_err(|refusal| refusal_status(&refusal))
 }
 
-/// Like [`commit_order`], but a repeated order succeeds. Returns `true` if the order was already in
-/// force: the ledger refused it, and `is_duplicate` recognizes that refusal.
-pub(crate) async fn commit_order_idempotent(
+/// Like [`commit_order`], but a repeated order does nothing. Returns whether it was in force already. This node's
+/// next responses show the order.
+pub(crate) async fn carry_out(
     context: &NodeContext,
     order: OperatorOrder,
     command: Command,
-    is_duplicate: impl Fn(&CommandRefusal) -> bool,
 ) -> Result<bool, Status> {
-    match commit_with_retry(context, with_order(order, command)).await? {
+    let holds = || context.consensus.read(|replica| is_in_force(&replica.ledger, &command));
+    if holds() && catch_up(context).await && holds() {
+        return Ok(true);
+    }
+    let outcome = commit_with_retry(context, with_order(order, command.clone())).await?;
+    catch_up(context).await;
+    match outcome {
         Ok(_) => Ok(false),
-        Err(refusal) if is_duplicate(&refusal) => Ok(true),
+        // Another operator was faster.
+        Err(_) if holds() => Ok(true),
         Err(refusal) => Err(refusal_status(&refusal)),
     }
 }
+
+/// Waits until this node has applied all entries that the leader has now. Returns whether it has.
+async fn catch_up(context: &NodeContext) -> bool {
+    let Some((_, lag)) = context.reports_and_lag().await else { return false };
+    let consensus = &context.consensus;
+    let goal = consensus.status().last_log.unwrap_or(0) + lag.get(&context.node).unwrap_or(&0);
+    let has_applied = || consensus.status().applied >= Some(goal);
+    let poll = async {
+        while !has_applied() {
+            tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(2 * APPLY_TIMEOUT, poll).await.is_ok()
+}
+
+/// Raft publishes its indexes a moment after the ledger has changed.
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Waits until `is_applied` holds for this node's ledger, so that its next responses show a
 /// committed command.

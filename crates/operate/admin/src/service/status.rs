@@ -308,6 +308,7 @@ fn collect_warnings(
         .chain(sources.access_reports(ledger).warnings(ledger))
         .chain(warnings::failing_dependencies(sources.node, &sources.failing_dependencies))
         .chain(warnings::dependencies_of_others(sources.node, &live.reports))
+        .chain(super::setup_warnings::collect(&live.reports))
         .chain(warnings::wrong_addresses(&live.reports))
         .chain(warnings::sites_served_elsewhere(ledger, &live.reports))
 }
@@ -412,6 +413,11 @@ fn node_status(
             .iter()
             .flat_map(|report| &report.rejected_engines)
             .map(wire_rejected)
+            .collect(),
+        unlisted_members: report
+            .iter()
+            .flat_map(|report| &report.setup)
+            .flat_map(|setup| setup.unlisted_members.iter().map(|node| node.0))
             .collect(),
         // A second process runs under this node's id.
         is_contested: node.lease.as_ref().is_some_and(|lease| lease.is_contested()),

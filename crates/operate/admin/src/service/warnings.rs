@@ -387,10 +387,8 @@ fn override_warnings(ledger: &Ledger) -> Vec<Warning> {
         let text = format!("backup set {name} is active: see `leasehold failover status`");
         Warning::new(WarningKind::BackupSetActive, text).about_set(name)
     });
-    let placed = ledger.placed_sets();
     let ordered = overrides
         .iter()
-        .chain(&placed)
         .map(|(target, operator_override)| override_warning(target, operator_override));
     ordered.chain(active).collect()
 }

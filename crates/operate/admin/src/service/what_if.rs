@@ -14,7 +14,7 @@ use leasehold_analysis::full_use;
 use leasehold_analysis::loss::{
     self, DisplacedConnections, FailureDomain, LossImpact, LossScenario, VoterHealth,
 };
-use leasehold_display::format_list;
+use leasehold_display::{format_list, format_some};
 use leasehold_ledger::id::{FeatureId, NodeId};
 use leasehold_ledger::time::Timings;
 use leasehold_ledger::{Ledger, SUSPICION_LEVEL, SetRecord, UNLIMITED_AUTONOMY_MS};
@@ -47,8 +47,15 @@ pub(crate) fn what_if(
     let losses = impacts.iter().map(|(feature, loss)| wire_loss(feature.to_string(), *loss));
     // The lost nodes' units stay frozen until all of their checkouts must have expired.
     let lease_end_ms = timings.end_lease_after_ms();
+    let lost_features = scenario.lost_features();
     let mut warnings = Vec::new();
     if keeps_quorum {
+        if !lost_features.is_empty() {
+            warnings.push(format!(
+                "Without {lost}, no node can grant {}.",
+                format_some(&lost_features)
+            ));
+        }
         warnings.extend(fault_tolerance_warning(lost, departure, voters, &remaining));
     } else {
         warnings.push(no_quorum_warning(scenario));
@@ -73,6 +80,9 @@ pub(crate) fn what_if(
         votes_needed: to_u32(remaining.quorum_size()),
         connections_moving: displaced.connections,
         connections_free: displaced.is_complete.then(|| displaced.total_spare()),
+        lost_features: lost_features.into_iter().map(ToString::to_string).collect(),
+        stopping_nodes: Vec::new(),
+        has_autonomy: !scenario.autonomous_sets().is_empty(),
     })
 }
 
@@ -149,7 +159,7 @@ fn stranded_warning(impacts: &BTreeMap<FeatureId, LossImpact>) -> Option<String>
     (!units.is_empty()).then(|| {
         format!(
             "Calls at the other nodes lose their units without an autonomy, too: {}.",
-            format_list(units)
+            format_some(units)
         )
     })
 }
@@ -199,7 +209,7 @@ fn small_backup_warning(scenario: LossScenario<'_>) -> Option<String> {
         let units = lacking.iter().map(|(feature, units)| format!("{units} of {feature}"));
         format!(
             "The backup sets are not large enough: at full use, callers would lack {}.",
-            format_list(units)
+            format_some(units)
         )
     })
 }
@@ -241,12 +251,11 @@ fn fault_tolerance_warning(
 }
 
 fn connections_warning(lost: &FailureDomain, displaced: &DisplacedConnections) -> Option<String> {
-    if !displaced.exceeds_capacity() {
+    if !displaced.exceeds_capacity() || displaced.spare_by_site.is_empty() {
         return None;
     }
     let spare = displaced.spare_by_site.iter().map(|(site, spare)| format!("{spare} at {site}"));
-    let spare: Vec<String> = spare.collect();
-    let spare = if spare.is_empty() { "none".to_owned() } else { spare.join(", ") };
+    let spare = spare.collect::<Vec<_>>().join(", ");
     Some(format!(
         "Without {lost}, engines open {} connections to other nodes, which have too few free ones: {spare}. Raise \
          `connections_max` in their [engines] section.",
@@ -264,7 +273,7 @@ fn vendor_contact_warning(
     (stops_running && loss::would_lose_vendor_access(ledger, lost)).then(|| {
         let days = ledger.contact_age(ledger.clock_ms()).limit_ms / ledger.day_ms();
         format!(
-            "Without {lost}, no node is left that has reached the vendor: check that the others can. After {days} days \
+            "Without {lost}, only nodes are left that have failed to reach the vendor: run `leasehold doctor --all`. After {days} days \
              without contact, no new licenses are granted."
         )
     })

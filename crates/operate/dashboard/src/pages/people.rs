@@ -42,6 +42,7 @@ pub(super) async fn page(context: &PageContext) -> Page {
 pub(crate) async fn invite(context: &PageContext, base_url: &str) -> Page {
     let form = &context.query;
     let mut request = Request::new(v1::CreateInvitationRequest {
+        if_missing: false,
         name: form.text("name").to_owned(),
         role: form.text("role").to_owned(),
         lifetime_ms: form.number("hours").saturating_mul(HOUR_MS),

@@ -20,7 +20,10 @@ const MAX_SHOWN: usize = 5;
 pub(crate) fn recent_concerns(overview: &ClusterOverview) -> Vec<(Subject, Concern)> {
     if let Some(service) = &overview.status.isolated_service {
         let what = to_sentence(&describe_isolation_limits(service));
-        return vec![(Subject::Service, Concern::new(overview.leaderless_grade(), what, ""))];
+        return vec![(
+            Subject::Service,
+            Concern::new("no_leader", overview.leaderless_grade(), what, ""),
+        )];
     }
     let callers = &overview.callers;
     let mut concerns: Vec<(Subject, Concern)> = Vec::new();
@@ -32,35 +35,38 @@ pub(crate) fn recent_concerns(overview: &ClusterOverview) -> Vec<(Subject, Conce
             let advice = "The leader collects these counts. If this lasts, check that there is a \
                           leader.";
             let what = to_sentence(&describe_recent_callers(callers));
-            return vec![(Subject::Service, Concern::new(Grade::Warn, what, advice))];
+            return vec![(
+                Subject::Service,
+                Concern::new("callers_unknown", Grade::Warn, what, advice),
+            )];
         }
     };
     let is_worst_lost = callers.harmed.first().is_some_and(|worst| worst.has_lost_license);
     for has_lost_license in [is_worst_lost, !is_worst_lost] {
-        let (label, step) = if has_lost_license {
-            ("Lost calls", NextStep::SeeLostCalls)
+        let (code, label, step) = if has_lost_license {
+            ("calls_lost", "Lost calls", NextStep::SeeLostCalls)
         } else {
-            ("Denials", NextStep::SeeDenials)
+            ("callers_denied", "Denials", NextStep::SeeDenials)
         };
         let mut groups =
             callers.harmed.iter().filter(|group| group.has_lost_license == has_lost_license);
         for group in groups.by_ref().take(MAX_SHOWN) {
             let last_at = overview.format_time(group.last_unix_s.saturating_mul(1_000));
             let what = format!("{} Last counted at {last_at}.", harm_sentence(callers, group));
-            let concern = Concern::new(grade, what, harmed_calls_advice(group));
+            let concern = Concern::new(code, grade, what, harmed_calls_advice(group));
             concerns.push((harm_subject(group), concern.with_steps([step.clone()])));
         }
         if groups.next().is_some() {
             let what = format!("{label} have more causes than these {MAX_SHOWN}.");
             // This joins the last group's card, if that is about a feature.
             let subject = concerns.last().map_or(Subject::Other, |(subject, _)| subject.clone());
-            concerns.push((subject, Concern::new(grade, what, "").with_steps([step])));
+            concerns.push((subject, Concern::new(code, grade, what, "").with_steps([step])));
         }
     }
     if let Some(for_s) = callers.without_service_for_s {
         let what = to_sentence(&describe_present_outage(for_s));
         let advice = "Check the nodes, drained sites, the contract and the vendor contact.";
-        concerns.push((Subject::Service, Concern::new(Grade::Bad, what, advice)));
+        concerns.push((Subject::Service, Concern::new("no_service", Grade::Bad, what, advice)));
     }
     concerns.extend(expiry_concern(callers).map(|concern| (Subject::Other, concern)));
     concerns
@@ -77,7 +83,8 @@ fn expiry_concern(callers: &v1::CallerStatus) -> Option<Concern> {
     } else {
         return None;
     };
-    let concern = Concern::new(grade, to_sentence(&what), SILENT_ENGINES_ADVICE);
+    let concern =
+        Concern::new("checkouts_expired", grade, to_sentence(&what), SILENT_ENGINES_ADVICE);
     Some(concern.with_steps([NextStep::SeeDenials]))
 }
 
@@ -103,7 +110,7 @@ pub fn outage_concerns(overview: &ClusterOverview) -> Vec<Concern> {
     let concern = |what: String, up_to| {
         let advice = "Find the cause in the events. An outage stays here until an operator \
                       acknowledges it.";
-        Concern::new(Grade::Warn, what, advice).with_steps([
+        Concern::new("past_outage", Grade::Warn, what, advice).with_steps([
             NextStep::AcknowledgeOutages { up_to },
             NextStep::SeeEvents,
             NextStep::SeeUsage,

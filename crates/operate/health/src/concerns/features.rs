@@ -59,9 +59,9 @@ fn feature_concern(
         let mut standby =
             pools.filter(|pool| pool.feature == name && pool.state() == v1::SetState::Standby);
         let activate = standby.next().map(|pool| NextStep::ActivateSet(pool.set.clone()));
-        Concern::new(Grade::Bad, what, EXHAUSTED_ADVICE).with_steps(activate)
+        Concern::new("feature_exhausted", Grade::Bad, what, EXHAUSTED_ADVICE).with_steps(activate)
     } else {
         let what = format!("Only {free} of {entitled} units of {name} are free.");
-        Concern::new(Grade::Warn, what, "Compare this with its usual peak.")
+        Concern::new("feature_nearly_full", Grade::Warn, what, "Compare this with its usual peak.")
     }
 }

@@ -23,11 +23,12 @@ pub(super) fn no_leader_concern(
     if overview.is_electing() {
         let advice =
             "That is enough, so an election is in progress. If it lasts, run the diagnostics.";
-        return Concern::new(Grade::Warn, what, advice).with_steps([NextStep::RunDiagnostics]);
+        return Concern::new("election", Grade::Warn, what, advice)
+            .with_steps([NextStep::RunDiagnostics]);
     }
     if overview.leader_seen_at.is_some() {
         let advice = "Repair the network between the nodes. The cluster needs no recovery.";
-        let concern = Concern::new(overview.leaderless_grade(), what, advice);
+        let concern = Concern::new("cut_off", overview.leaderless_grade(), what, advice);
         return concern.with_steps([NextStep::RunDiagnostics]);
     }
     let own_name = overview.node_name(overview.status.answering_node);
@@ -39,7 +40,8 @@ pub(super) fn no_leader_concern(
             " Only after a loss for good, `leasehold recover --lost {ids} --dry-run` shows how to continue without these node ids."
         );
     }
-    Concern::new(overview.leaderless_grade(), what, advice).with_steps([NextStep::RunDiagnostics])
+    Concern::new("no_leader", overview.leaderless_grade(), what, advice)
+        .with_steps([NextStep::RunDiagnostics])
 }
 
 /// What to do about the voters that don't answer. An operator took the `fenced` ones out of service

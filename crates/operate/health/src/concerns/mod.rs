@@ -31,7 +31,7 @@ pub(crate) fn collect_all(overview: &ClusterOverview) -> Vec<(Subject, Concern)>
         let what = "A cluster counts this node as a member, but its data directory is empty.";
         let advice = "Start the node with its data. If that is lost, remove the node from the \
                       cluster, and let this machine join under a new id.";
-        return vec![(Subject::Other, Concern::new(Grade::Bad, what, advice))];
+        return vec![(Subject::Other, Concern::new("data_lost", Grade::Bad, what, advice))];
     }
     if overview.status.standing() != v1::Standing::Member {
         let advice = match overview.status.waiting_for.as_str() {
@@ -39,7 +39,8 @@ pub(crate) fn collect_all(overview: &ClusterOverview) -> Vec<(Subject, Concern)>
                 .to_owned(),
             reason => format!("It waits: {}.", overview.name_nodes(reason)),
         };
-        let concern = Concern::new(Grade::Bad, "This node belongs to no cluster.", advice);
+        let concern =
+            Concern::new("no_cluster", Grade::Bad, "This node belongs to no cluster.", advice);
         return vec![(Subject::Other, concern)];
     }
     let by_itself = |concern| (Subject::Other, concern);
@@ -64,7 +65,8 @@ pub(crate) fn collect_all(overview: &ClusterOverview) -> Vec<(Subject, Concern)>
     // The entitlement is the vendor's signed list of licenses. Its serial is 0 if there is none.
     if overview.status.entitlement_serial == 0 {
         let advice = "Install the file from your vendor, or run `leasehold cloud enroll`.";
-        let concern = Concern::new(Grade::Bad, "No entitlement is installed.", advice);
+        let concern =
+            Concern::new("no_entitlement", Grade::Bad, "No entitlement is installed.", advice);
         concerns.push((Subject::Service, concern.with_steps([NextStep::SeeVendor])));
     }
     concerns.extend(effects);
@@ -99,7 +101,7 @@ fn vendor_unreachable_concern(overview: &ClusterOverview) -> Option<Concern> {
         "{outlook}Run the diagnostics: they name the step that fails. After the repair, send a report."
     );
     let steps = [NextStep::RunDiagnostics, NextStep::SendReport, NextStep::SeeVendor];
-    Some(Concern::new(Grade::Warn, to_sentence(&what), advice).with_steps(steps))
+    Some(Concern::new("report_failed", Grade::Warn, to_sentence(&what), advice).with_steps(steps))
 }
 
 /// Turns a warning of the node into a concern.
@@ -119,7 +121,8 @@ fn status_warning_concern(overview: &ClusterOverview, warning: &v1::StatusWarnin
         }
         Some(_) | None => (text.as_str(), ""),
     };
-    Concern::new(grade, to_sentence(what), to_sentence(advice))
+    let code = warning.kind().as_str_name().trim_start_matches("WARNING_KIND_").to_lowercase();
+    Concern::new(&code, grade, to_sentence(what), to_sentence(advice))
         .with_steps(warning_step(overview, warning))
 }
 
@@ -144,6 +147,7 @@ fn warning_step(overview: &ClusterOverview, warning: &v1::StatusWarning) -> Opti
         | WarningKind::Clock
         | WarningKind::Configuration
         | WarningKind::LeaseContested
+        | WarningKind::NotScraped
         | WarningKind::StartFlag
         | WarningKind::NodeFenced
         | WarningKind::NodeIsolated

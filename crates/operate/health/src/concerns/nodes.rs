@@ -31,7 +31,7 @@ pub(super) fn process_concerns(node: &v1::NodeStatus) -> Vec<Concern> {
                       move this node's data directory to a faster disk.";
         let is_leader = node.role() == v1::NodeRole::Leader;
         let step_down = is_leader.then_some(NextStep::StepDown { node: node.node_id });
-        concerns.push(Concern::new(Grade::Warn, what, advice).with_steps(step_down));
+        concerns.push(Concern::new("slow_disk", Grade::Warn, what, advice).with_steps(step_down));
     }
     if let Some(most_frequent) = node.rejected_engines.iter().max_by_key(|rejected| rejected.times)
     {
@@ -40,7 +40,7 @@ pub(super) fn process_concerns(node: &v1::NodeStatus) -> Vec<Concern> {
         let what =
             format!("{} has rejected {connections} of engines from {address}: {why}.", node.name);
         concerns.push(
-            Concern::new(Grade::Warn, what, rejection_advice(most_frequent))
+            Concern::new("engines_rejected", Grade::Warn, what, rejection_advice(most_frequent))
                 .with_steps([NextStep::SeeRejectedConnections]),
         );
     }
@@ -60,7 +60,7 @@ fn stranded_concern(node: &v1::NodeStatus) -> Concern {
         "{repair}. If its data directory will never run again, `leasehold node fence {} --gone` frees the units.",
         node.node_id
     );
-    Concern::new(Grade::Warn, what, advice).with_steps([step])
+    Concern::new("units_stranded", Grade::Warn, what, advice).with_steps([step])
 }
 
 pub(super) fn lease_concern(overview: &ClusterOverview, node: &v1::NodeStatus) -> Option<Concern> {
@@ -105,8 +105,9 @@ pub(super) fn lease_concern(overview: &ClusterOverview, node: &v1::NodeStatus) -
         ),
     };
     let is_fenced = node.lease() == LeaseState::Fenced;
+    let code = if is_fenced { "node_fenced" } else { "node_down" };
     Some(
-        Concern::new(Grade::Warn, what, advice)
+        Concern::new(code, Grade::Warn, what, advice)
             .with_steps(action)
             .with_steps((!is_fenced).then_some(NextStep::RunDiagnostics)),
     )

@@ -32,7 +32,8 @@ pub(super) fn site_concerns(overview: &ClusterOverview, site: &str) -> Vec<Conce
     }
     if !omitted.is_empty() {
         let names = format_list(omitted.iter().map(|(node, _)| &node.name));
-        let concern = Concern::new(Grade::Warn, format!("Also out of service: {names}."), "");
+        let concern =
+            Concern::new("node_down", Grade::Warn, format!("Also out of service: {names}."), "");
         concerns.push(concern.with_steps([NextStep::SeeNodes]));
     }
     concerns.extend(record.and_then(|record| site_back_concern(overview, record)));
@@ -45,7 +46,7 @@ fn site_back_concern(overview: &ClusterOverview, site: &v1::SiteRecord) -> Optio
     let mut causes = overview.failover.sets.iter().flat_map(|set| &set.causes);
     causes.any(|cause| cause.site == site.name).then(|| {
         let advice = format!("If it stays healthy, its outage ends in {ends_in}.");
-        Concern::new(Grade::Warn, format!("Site {} is back.", site.name), advice)
+        Concern::new("site_back", Grade::Warn, format!("Site {} is back.", site.name), advice)
     })
 }
 
@@ -106,7 +107,7 @@ fn site_down_concern(overview: &ClusterOverview, site: &v1::SiteRecord) -> Optio
     let silent_ms = nodes.filter_map(|node| node.last_beat_ms_ago).min().unwrap_or(0);
     let down_for = format_rough_duration(outage.for_ms.max(silent_ms));
     let what = format!("Site {} has been down for {down_for}.", site.name);
-    Some(Concern::new(Grade::Bad, what, advice).with_steps(steps))
+    Some(Concern::new("site_down", Grade::Bad, what, advice).with_steps(steps))
 }
 
 #[cfg(test)]

@@ -16,13 +16,13 @@ use anyhow::Context;
 use clap::Args;
 use clap::builder::BoolishValueParser;
 use futures::future::try_join_all;
+use leasehold_help::script;
 use leasehold_host::Progress;
 use leasehold_server::backups::MAX_BACKUP_BYTES;
 use leasehold_transport::{
     Connector, ConnectorError, LastCertificateRejection, ProgressChannel, TlsFiles,
 };
 use leasehold_types::names::ClusterId;
-use leasehold_wire::CLUSTER_HEADER;
 use leasehold_wire::v1::admin_client::AdminClient;
 use leasehold_wire::v1::audit_client::AuditClient;
 use leasehold_wire::v1::certification_client::CertificationClient;
@@ -37,6 +37,7 @@ use leasehold_wire::v1::policies_client::PoliciesClient;
 use leasehold_wire::v1::recovery_client::RecoveryClient;
 use leasehold_wire::v1::tenant_usage_client::TenantUsageClient;
 use leasehold_wire::v1::usage_client::UsageClient;
+use leasehold_wire::{CLUSTER_HEADER, v1};
 use tokio::task::JoinSet;
 use tonic::transport::Endpoint;
 use tonic::{Code, Response, Status};
@@ -45,9 +46,10 @@ use super::Failure;
 use super::certs::warn_of_own_expiry;
 use super::development_probe::{Api, require_development_node};
 use super::fallback_connector::{
-    CONNECT_ATTEMPT_TIMEOUT, FallbackConnector, LastTriedAddress, RESOLVER_TIMEOUT,
+    ATTEMPT_DELAY, FallbackConnector, LastTriedAddress, RESOLVER_TIMEOUT,
 };
 use super::files::home_path_parser;
+use super::members::{self, LearnedAddresses, with_learned};
 use super::profile::{Profile, ProfileOption, flag_or_profile, missing_key_failure};
 use super::strangers::OtherMachines;
 
@@ -86,6 +88,8 @@ pub(super) struct AdminOptions {
     /// From the profile.
     #[arg(skip)]
     cluster: Option<ClusterId>,
+    #[arg(skip)]
+    learned: LearnedAddresses,
 }
 
 /// The heading of the connection options in help texts. It is set on each option. If it were set on
@@ -109,6 +113,8 @@ pub(super) struct AdminTarget {
     cluster: Option<ClusterId>,
     /// Extra time on each timeout, for resolving names and for trying other addresses first.
     connect_allowance: Duration,
+    /// `None`: this is not the node that the command is for, so it is not asked for the members.
+    learned: Option<LearnedAddresses>,
 }
 
 /// How long a command waits for an answer. The node answers a read from memory. A change needs a
@@ -136,7 +142,10 @@ pub(super) const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl AdminOptions {
     pub(super) async fn target(&self) -> Result<AdminTarget, Failure> {
-        self.with_profile()?.connect().await
+        let options = self.with_profile()?;
+        Self { admin: with_learned(&options.admin, &options.learned.admin), ..options }
+            .connect()
+            .await
     }
 
     /// Uses the profile `name`, unless the options say how to connect.
@@ -150,7 +159,8 @@ impl AdminOptions {
 
     /// The addresses in `--admin`, or in the profile.
     pub(super) fn addresses(&self) -> Result<Vec<String>, Failure> {
-        Ok(self.with_profile()?.admin)
+        let options = self.with_profile()?;
+        Ok(with_learned(&options.admin, &options.learned.admin))
     }
 
     /// Like [`AdminOptions::target`], for the node at `address`.
@@ -173,14 +183,19 @@ impl AdminOptions {
     }
 
     async fn connect(&self) -> Result<AdminTarget, Failure> {
+        let target = AdminTarget::new(&self.admin, self.connector().await?, self.cluster)?;
+        Ok(AdminTarget { learned: Some(self.learned.clone()), ..target })
+    }
+
+    async fn connector(&self) -> Result<Connector, Failure> {
         let Self { admin, ca, cert, key, plain_text, .. } = self;
         admin.iter().try_for_each(|address| check_address("admin", address.trim()))?;
         if *plain_text {
-            return AdminTarget::new(admin, Connector::plain_text(), self.cluster);
+            return Ok(Connector::plain_text());
         }
         if ca.is_none() && cert.is_none() && key.is_none() {
             require_development_node(admin, Api::Admin).await?;
-            return AdminTarget::new(admin, Connector::plain_text(), self.cluster);
+            return Ok(Connector::plain_text());
         }
         let (Some(ca), Some(certificate), Some(key)) = (ca, cert, key) else {
             return Err(Failure::usage(Api::Admin.missing_options()));
@@ -193,13 +208,13 @@ impl AdminOptions {
         };
         let connector = Connector::tls("admin client", files).map_err(anyhow::Error::from)?;
         connector.credentials().into_iter().for_each(|own| warn_of_own_expiry(own));
-        AdminTarget::new(admin, connector, self.cluster)
+        Ok(connector)
     }
 
     /// Like [`AdminOptions::target`], for commands that are meant for one specific node.
     pub(super) async fn single_target(&self) -> Result<AdminTarget, Failure> {
         match self.with_profile()?.admin.as_slice() {
-            [_] => self.target().await,
+            [only] => self.target_at(only).await,
             several => Err(Failure::usage(format!(
                 "this command is for one node: name it with --admin, such as --admin {}",
                 several.first().map_or(DEFAULT_ADMIN_ADDRESS, String::as_str)
@@ -210,7 +225,7 @@ impl AdminOptions {
     /// If a profile is named, takes from it each option that is not on the command line.
     fn with_profile(&self) -> Result<Self, Failure> {
         let Some((name, profile)) = self.profile.load()? else { return Ok(self.clone()) };
-        let Profile { admin, ca, cert, key, plain_text, cluster, .. } = profile;
+        let Profile { admin, ca, cert, key, plain_text, cluster, learned, .. } = profile;
         let options = Self {
             admin: flag_or_profile("--admin", &self.admin, admin),
             ca: flag_or_profile("--ca", &self.ca, ca),
@@ -219,6 +234,7 @@ impl AdminOptions {
             plain_text: flag_or_profile("--plain-text", &self.plain_text, plain_text),
             profile: ProfileOption::default(),
             cluster,
+            learned: flag_or_profile("--admin", &self.learned, learned),
         };
         let files = [("ca", &options.ca), ("cert", &options.cert), ("key", &options.key)];
         let missing = files.into_iter().find(|(_, file)| file.is_none() && !options.plain_text);
@@ -248,9 +264,7 @@ impl AdminTarget {
         let is_encrypted = connector.is_encrypted();
         let resolver = connector.resolver().clone();
         let (watched, last_rejection) = connector.clone().watched();
-        // In the worst case, the attempt at each address before the last one times out.
-        let mut connect_allowance =
-            CONNECT_ATTEMPT_TIMEOUT * u32::try_from(addresses.len() - 1).unwrap_or(0);
+        let mut connect_allowance = ATTEMPT_DELAY * u32::try_from(addresses.len() - 1).unwrap_or(0);
         // A name that is not in the resolver's cache needs a DNS lookup first.
         if addresses.iter().any(|address| resolver.cached_addresses(address).is_empty()) {
             connect_allowance += RESOLVER_TIMEOUT;
@@ -272,6 +286,7 @@ impl AdminTarget {
             last_rejection,
             is_encrypted,
             connect_allowance,
+            learned: None,
         })
     }
 
@@ -427,7 +442,14 @@ impl AdminTarget {
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, Failure> {
         let timeout = timeout + self.connect_allowance;
-        match self.progress.limit(timeout, call).await {
+        let result = self.progress.limit(timeout, call).await;
+        // A status that the node has sent has no source.
+        let has_answered =
+            |status: &Status| status.source().is_none() && status.code() != Code::PermissionDenied;
+        if result.as_ref().is_ok_and(|answer| answer.as_ref().err().is_none_or(has_answered)) {
+            Box::pin(self.learn_members()).await;
+        }
+        match result {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(self.status_to_failure(&status)),
             Err(_) => {
@@ -436,6 +458,23 @@ impl AdminTarget {
                 Err(Failure::unreachable(format!("{address} gave no answer in {seconds} s")))
             }
         }
+    }
+
+    async fn learn_members(&self) {
+        let Some(learned) = self.learned.as_ref().filter(|_| !members::are_names_known()) else {
+            return;
+        };
+        let mut client = self.client();
+        let listed = tokio::time::timeout(
+            OTHER_NODE_TIMEOUT,
+            client.list_members(v1::ListMembersRequest {}),
+        )
+        .await;
+        let listed = listed
+            .ok()
+            .and_then(Result::ok)
+            .map_or_default(|response| response.into_inner().members);
+        members::learn(&listed, learned);
     }
 
     /// Like [`AdminTarget::call_with_timeout`], for the first command that a new node gets. This
@@ -475,7 +514,8 @@ impl AdminTarget {
             return Failure::unreachable(format!("{error}{source}"));
         }
         if let Some(rejection) = self.last_rejection.reason_for(status) {
-            return Failure::failed(format!("{address} refuses your certificate: {rejection}"));
+            let message = format!("{address} refuses your certificate: {rejection}");
+            return Failure::failed(message).with_code(script::Code::Forbidden);
         }
         let root_cause = std::iter::successors(status.source(), |cause| (*cause).source()).last();
         // A status that the node has sent has no source error. So a source error means that the
@@ -497,8 +537,19 @@ impl AdminTarget {
             (Code::Unavailable | Code::DeadlineExceeded, None) => {
                 Failure::unreachable(format!("{address}: {}", status.message()))
             }
-            (_, None) => Failure::failed(status.message()),
+            (code, None) => Failure::failed(status.message()).with_code(script_code(code)),
         }
+    }
+}
+
+#[allow(clippy::wildcard_enum_match_arm, reason = "gRPC has many codes for a failure")]
+fn script_code(code: Code) -> script::Code {
+    match code {
+        Code::PermissionDenied | Code::Unauthenticated => script::Code::Forbidden,
+        Code::InvalidArgument | Code::OutOfRange => script::Code::Invalid,
+        Code::NotFound => script::Code::NotFound,
+        Code::FailedPrecondition | Code::AlreadyExists => script::Code::Refused,
+        _ => script::Code::Failed,
     }
 }
 

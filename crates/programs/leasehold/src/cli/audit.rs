@@ -107,7 +107,7 @@ impl AuditOutput {
         if self.entries.is_empty() {
             return "no change and no refused attempt is recorded\n".to_owned();
         }
-        let mut table = new_table(&COLUMNS, &["NODE"]);
+        let mut table = new_table(&COLUMNS, &[]);
         table.add_rows(self.entries.iter().map(AuditRow::cells));
         render_table(&table)
     }
@@ -121,7 +121,7 @@ impl AuditRow {
             self.reason.as_ref().map(|reason| format!(" \"{reason}\"")).unwrap_or_default();
         [
             self.at.clone().unwrap_or_else(|| "-".to_owned()),
-            self.node.to_string(),
+            super::members::node_name(self.node),
             self.user_text.clone() + &role,
             host.to_owned(),
             self.action_text.clone() + &reason,

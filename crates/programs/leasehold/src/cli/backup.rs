@@ -17,7 +17,7 @@ use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
-use super::print::{print_notice, write_stdout};
+use super::print::{Code, Effect, print_notice, print_risks, write_stdout};
 use super::recover::{LongestCheckout, rebuild_statement, require_confirmation};
 use super::strangers::OtherMachines;
 use super::{Failure, Output};
@@ -73,6 +73,9 @@ pub(super) struct RestoreOptions {
     /// vendor. Keep your engines away from it, because it grants the same units as the original.
     #[arg(long)]
     rehearsal: bool,
+    /// Makes all checks, and restores nothing.
+    #[arg(long)]
+    dry_run: bool,
     /// Why, for the event log: at most 200 bytes.
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: ShortText,
@@ -116,13 +119,19 @@ async fn save(
     let kept = backups::write_backup(file, &backup, &saved.backup).map_err(anyhow::Error::from)?;
     if let Some(kept) = kept {
         let [file, kept] = [file.display(), kept.display()];
-        print_notice(&format!("{file} was a backup of another cluster, and is kept as {kept}"));
+        print_notice(
+            Code::Note,
+            &format!("{file} was a backup of another cluster, and is kept as {kept}"),
+        );
     }
-    saved.warnings.iter().for_each(|warning| print_notice(warning));
+    print_risks(&saved.warnings);
     if let Err(failure) =
         target.call(target.recovery().confirm_backup(v1::ConfirmBackupRequest {})).await
     {
-        print_notice(&format!("`leasehold status` won't show this backup: {failure}"));
+        print_notice(
+            Code::Incomplete,
+            &format!("`leasehold status` won't show this backup: {failure}"),
+        );
     }
     output
         .print_beside(file, &BackupSummary::new(file, &backup), |summary| summary.text("is saved"))
@@ -142,13 +151,18 @@ async fn restore(options: RestoreOptions, output: Output) -> Result<(), Failure>
     let wait = format_duration(backup.ledger.rebuild_wait_ms(longest_checkout.ms()));
     let needs_gone = frees_unlimited(&backup);
     let is_confirmed = confirm.is_some() && (gone || !needs_gone);
-    if !is_confirmed && !rehearsal {
+    if options.dry_run || (!is_confirmed && !rehearsal) {
         if output == Output::Table {
             write_stdout(&format!(
                 "{}\n{}\nThe node grants nothing for {wait} after its start.\n",
                 summary.text("is intact"),
                 rebuild_statement(longest_checkout.ms(), summary.state_unix_ms, needs_gone),
             ))?;
+        }
+        if options.dry_run {
+            return output.print_change(Effect::new(true, true), &summary, |_| {
+                super::preview::DRY_RUN_LINE.to_owned()
+            });
         }
         let gone = if needs_gone { "--gone " } else { "" };
         return Err(require_confirmation(&format!("{gone}--confirm {}", summary.cluster)));
@@ -162,7 +176,7 @@ async fn restore(options: RestoreOptions, output: Output) -> Result<(), Failure>
     } else {
         ("is restored", "Other nodes join it under new ids")
     };
-    output.print(&summary, |summary| {
+    output.print_change(Effect::CHANGED, &summary, |summary| {
         format!(
             "{}Start node {}. It grants licenses {wait} later. {next}.\n",
             summary.text(result),

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::files::{home_path_parser, read_vendor_file};
-use super::print::hex;
+use super::print::{Effect, hex};
 use super::{Failure, Output, status};
 
 #[derive(Debug, Args)]
@@ -44,10 +44,13 @@ struct CertificateOutput {
 
 pub(super) async fn run(options: CertificateOptions, output: Output) -> Result<(), Failure> {
     let target = options.connection.target().await?;
+    let mut effect = None;
     if let Some(file) = &options.install {
         let certificate = read_vendor_file(file)?.into();
         let request = v1::InstallClusterCertificateRequest { certificate, reason: options.reason };
-        target.call(target.certification().install_cluster_certificate(request)).await?;
+        let installed =
+            target.call(target.certification().install_cluster_certificate(request)).await?;
+        effect = Some(Effect::of(!installed.was_so));
     }
     let status = status::fetch(&target).await?;
     let certificate = status.certificate.context(if status.cluster_id.is_empty() {
@@ -57,7 +60,7 @@ pub(super) async fn run(options: CertificateOptions, output: Output) -> Result<(
     })?;
     let shown =
         CertificateOutput { cluster_id: hex(&status.cluster_id), state: (&certificate).into() };
-    output.print(&shown, |shown| {
+    let text = |shown: &CertificateOutput| {
         let CertificateOutput { cluster_id, state } = shown;
         format!(
             "cluster      {cluster_id}\nproof key    {}\n{}\n{}",
@@ -65,7 +68,11 @@ pub(super) async fn run(options: CertificateOptions, output: Output) -> Result<(
             state.line(),
             shown.advice(certificate.is_enrolled)
         )
-    })
+    };
+    match effect {
+        Some(effect) => output.print_change(effect, &shown, text),
+        None => output.print(&shown, text),
+    }
 }
 
 impl From<&v1::ClusterCertificateStatus> for CertificateState {

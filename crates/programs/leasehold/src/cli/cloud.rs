@@ -16,13 +16,15 @@ use clap::{Args, Subcommand};
 use leasehold_display::{contact_state_name, format_timestamp, new_table, render_table};
 use leasehold_types::entitlement::key_id;
 use leasehold_wire::v1;
+use leasehold_wire::v1::preview_change_request::Change;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::files::read_vendor_file;
 use super::leaderless::LeaderCheck;
-use super::print::write_stdout;
-use super::{AdminTarget, Exit, Failure, Output};
+use super::members::node_name;
+use super::print::{Effect, write_stdout};
+use super::{AdminTarget, Exit, Failure, Output, preview};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum CloudCommand {
@@ -61,7 +63,7 @@ pub(super) struct EnrollOptions {
     /// Waits this long, such as 5m, for a cluster that is still forming.
     #[arg(long, value_name = "TIME", value_parser = super::timespan::parse)]
     wait: Option<u64>,
-    /// Leaves the code unused if the vendor has accepted an enrollment already. For scripts that run again.
+    /// Leaves the code unused if the vendor has accepted any enrollment of this cluster, also with another code.
     #[arg(long)]
     if_needed: bool,
     // `order` holds the operator's reason for the command, and the connection options.
@@ -77,6 +79,9 @@ pub(super) struct EndpointsOptions {
     /// Removes all URLs. From then on, you carry reports and replies as files.
     #[arg(long, conflicts_with = "urls")]
     by_file: bool,
+    /// Changes nothing, and shows the differences.
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     order: CloudActionOptions,
 }
@@ -123,14 +128,14 @@ pub(super) async fn run(command: CloudCommand, output: Output) -> Result<(), Fai
     match command {
         CloudCommand::Enroll(options) => enroll(options, output).await,
         CloudCommand::Status(connection) => {
-            print_vendor_status(&connection.target().await?, output).await
+            print_vendor_status(&connection.target().await?, None, output).await
         }
         CloudCommand::Sync(CloudActionOptions { reason, connection }) => {
             let target = connection.target().await?;
             let previous_exchange = last_exchange_number(&fetch_status(&target).await?);
             target.call(target.cloud().ask_vendor(v1::AskVendorRequest { reason })).await?;
             wait_for_vendor_reply(&target, previous_exchange).await?;
-            print_vendor_status(&target, output).await
+            print_vendor_status(&target, Some(Effect::CHANGED), output).await
         }
         CloudCommand::Sample(options) => print_sample_report(&options, output).await,
         CloudCommand::History(connection) => {
@@ -148,7 +153,11 @@ pub(super) async fn run(command: CloudCommand, output: Output) -> Result<(), Fai
             let keys = read_vendor_file(&options.file)?.into();
             let request = v1::InstallVendorKeysRequest { keys, reason: String::new() };
             let installed = target.call(target.cloud().install_vendor_keys(request)).await?;
-            print_done(output, &format!("the vendor's key set {} is in force", installed.version))
+            print_done(
+                output,
+                !installed.was_so,
+                &format!("the vendor's key set {} is in force", installed.version),
+            )
         }
         CloudCommand::Rekey(CloudActionOptions { reason, connection }) => {
             let target = connection.target().await?;
@@ -156,6 +165,7 @@ pub(super) async fn run(command: CloudCommand, output: Output) -> Result<(), Fai
             target.call(target.cloud().renew_identity(request)).await?;
             print_done(
                 output,
+                true,
                 "the next report announces the new key: `leasehold cloud sync` sends one now",
             )
         }
@@ -171,30 +181,40 @@ async fn enroll(options: EnrollOptions, output: Output) -> Result<(), Failure> {
     };
     let status = fetch_status(&target).await?;
     if if_needed && status.is_enrolled && !status.is_new {
-        return print_vendor_status(&target, output).await;
+        return print_vendor_status(&target, Some(Effect::of(false)), output).await;
     }
     let previous_exchange = last_exchange_number(&status);
     let is_by_file = urls.is_empty() && status.urls.is_empty();
     let request = v1::EnrolRequest { urls, activation_code: code, reason };
-    target.call(target.cloud().enrol(request)).await?;
+    if target.call(target.cloud().enrol(request)).await?.was_so {
+        return print_vendor_status(&target, Some(Effect::of(false)), output).await;
+    }
     if is_by_file {
         return print_done(
             output,
+            true,
             "now install the vendor's key set with `leasehold cloud keys FILE`, and bring the \
              vendor the file that `leasehold cloud export FILE` writes",
         );
     }
     wait_for_vendor_reply(&target, previous_exchange).await?;
-    print_vendor_status(&target, output).await
+    print_vendor_status(&target, Some(Effect::CHANGED), output).await
 }
 
 async fn set_endpoints(options: EndpointsOptions, output: Output) -> Result<(), Failure> {
-    let EndpointsOptions { urls, order: CloudActionOptions { reason, connection }, .. } = options;
+    let EndpointsOptions {
+        urls, dry_run, order: CloudActionOptions { reason, connection }, ..
+    } = options;
     let target = connection.target().await?;
     let before = fetch_status(&target).await?;
     let needs_trial = !urls.is_empty() && !before.urls.is_empty() && urls != before.urls;
     let request = v1::SetCloudUrlsRequest { urls: urls.clone(), reason: reason.clone() };
-    target.call(target.cloud().set_cloud_urls(request)).await?;
+    if dry_run {
+        return preview::dry_run(&target, Change::SetCloudUrls(request), output).await;
+    }
+    if target.call(target.cloud().set_cloud_urls(request)).await?.was_so {
+        return print_done(output, false, "unchanged: these are the URLs already");
+    }
     if needs_trial {
         target.call(target.cloud().ask_vendor(v1::AskVendorRequest { reason })).await?;
         // The reply may be from a former URL, which has come back meanwhile.
@@ -208,7 +228,7 @@ async fn set_endpoints(options: EndpointsOptions, output: Output) -> Result<(), 
         }
         reply?;
     }
-    print_done(output, "the URLs of the vendor's License Nodes are changed")
+    print_done(output, true, "the URLs of the vendor's License Nodes are changed")
 }
 
 /// Polls until a node answers as a voter of a cluster that has a leader, and returns that node.
@@ -276,11 +296,15 @@ async fn fetch_status(target: &AdminTarget) -> Result<v1::CloudStatusResponse, F
     target.call(target.cloud().cloud_status(v1::CloudStatusRequest {})).await
 }
 
-async fn print_vendor_status(target: &AdminTarget, output: Output) -> Result<(), Failure> {
+async fn print_vendor_status(
+    target: &AdminTarget,
+    effect: Option<Effect>,
+    output: Output,
+) -> Result<(), Failure> {
     let leader_check = LeaderCheck::fetch(target).await?;
     let sets = target.call(target.client().list_sets(v1::ListSetsRequest {})).await?;
     let status = vendor_status(fetch_status(target).await?, sets);
-    leader_check.print(output, &status, status_text)
+    leader_check.print_after(output, effect, &status, status_text)
 }
 
 fn last_exchange_number(status: &v1::CloudStatusResponse) -> u64 {
@@ -363,14 +387,16 @@ async fn import(options: &FileOptions, output: Output) -> Result<(), Failure> {
     let request = v1::ImportReplyRequest { sealed: read_vendor_file(&options.file)?.into() };
     let verdict = target.call(target.cloud().import_reply(request)).await?.verdict;
     if is_accepted(&verdict) {
-        return print_vendor_status(&target, output).await;
+        return print_vendor_status(&target, Some(Effect::CHANGED), output).await;
     }
     let exchange = v1::VendorExchange { verdict, ..Default::default() };
     Err(Failure::failed(failure_text(&exchange.into())))
 }
 
-fn print_done(output: Output, message: &str) -> Result<(), Failure> {
-    output.print(&DoneOutput { done: message.to_owned() }, |done| format!("{}\n", done.done))
+fn print_done(output: Output, changed: bool, message: &str) -> Result<(), Failure> {
+    output.print_change(Effect::of(changed), &DoneOutput { done: message.to_owned() }, |done| {
+        format!("{}\n", done.done)
+    })
 }
 
 /// The output of `cloud status`.
@@ -502,7 +528,7 @@ fn history_text(history: &ExchangeHistoryOutput) -> String {
         }
         for ExchangeFailureRow { node, url, step, text } in &exchange.failures {
             let step = format!("failed: {step}");
-            let node = format!("node {node}");
+            let node = format!("node {}", node_name(*node));
             table.add_row([at.clone(), report.clone(), step, node, url.clone(), text.clone()]);
         }
     }

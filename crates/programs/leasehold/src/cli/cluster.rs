@@ -15,14 +15,16 @@ use leasehold_transport::ProgressChannel;
 use leasehold_types::entitlement::key_id;
 use leasehold_wire::v1;
 use leasehold_wire::v1::admin_client::AdminClient;
+use leasehold_wire::v1::preview_change_request::Change;
 use serde::Serialize;
 
 use super::admin::{AdminOptions, BOOTSTRAP_TIMEOUT, check_address};
 use super::certificate::{self, CertificateOptions};
 use super::leaderless::LeaderCheck;
-use super::print::{hex, print_notice};
+use super::members::node_name;
+use super::print::{Code, Effect, hex, print_risks};
 use super::two_sites::{self, TwoSitesOptions};
-use super::{AdminTarget, Failure, Output};
+use super::{AdminTarget, Failure, Output, preview, status};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ClusterCommand {
@@ -49,6 +51,9 @@ pub(super) struct SetTimingsOptions {
     /// Why, for the event log: at most 200 bytes.
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: String,
+    /// Changes nothing, and shows the differences.
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     timings: TimingsOptions,
     #[command(flatten)]
@@ -132,9 +137,11 @@ pub(super) async fn run(command: ClusterCommand, output: Output) -> Result<(), F
         ClusterCommand::Join(options) => {
             let target = options.connection.single_target().await?;
             let response = join(&target, &options.via, &options.reason).await?;
-            response.warnings.iter().for_each(|warning| print_notice(warning));
+            print_risks(&response.warnings);
             let joined = JoinOutput { cluster: hex(&response.cluster_id) };
-            output.print(&joined, |joined| format!("joined cluster {}\n", joined.cluster))
+            output.print_change(Effect::of(!response.was_so), &joined, |joined| {
+                format!("joined cluster {}\n", joined.cluster)
+            })
         }
         ClusterCommand::Timings(options) => show_or_set_timings(&options, output).await,
         ClusterCommand::TwoSites(options) => two_sites::run(options, output).await,
@@ -163,6 +170,7 @@ async fn show_or_set_timings(options: &SetTimingsOptions, output: Output) -> Res
     let target = options.connection.target().await?;
     let leader_check = LeaderCheck::fetch(&target).await?;
     let mut current = target.call(target.client().show_timings(v1::ShowTimingsRequest {})).await?;
+    let mut effect = None;
     if let timings @ Some(_) = options.timings.to_wire() {
         // A compare-and-set: the cluster rejects this request if another operator has changed the
         // timings since they were read above. `current.change` is the revision that was read, and
@@ -172,11 +180,15 @@ async fn show_or_set_timings(options: &SetTimingsOptions, output: Output) -> Res
             after: current.change,
             reason: options.reason.clone(),
         };
+        if options.dry_run {
+            return preview::dry_run(&target, Change::SetTimings(request), output).await;
+        }
         let response = target.call(target.client().set_timings(request)).await?;
-        response.warnings.iter().for_each(|warning| print_notice(warning));
+        effect = Some(Effect::of(!response.was_so));
+        print_risks(&response.warnings);
         current = target.call(target.client().show_timings(v1::ShowTimingsRequest {})).await?;
     }
-    leader_check.print(output, &ClusterTimings::from(current), timings_text)
+    leader_check.print_after(output, effect, &ClusterTimings::from(current), timings_text)
 }
 
 async fn init(options: &InitOptions, output: Output) -> Result<(), Failure> {
@@ -184,12 +196,21 @@ async fn init(options: &InitOptions, output: Output) -> Result<(), Failure> {
     let keys = keys.collect::<Result<Vec<_>, _>>();
     let keys = keys.map_err(|error| Failure::failed(format!("--trust {error}")))?;
     let target = options.connection.single_target().await?;
-    let cluster_id = bootstrap(&target, options, &keys).await?;
+    let (cluster_id, changed) = match bootstrap(&target, options, &keys).await {
+        Ok(cluster_id) => (cluster_id, true),
+        Err(failure) => (founded_with(&target, &keys, &failure).await.ok_or(failure)?, false),
+    };
     let bootstrapped = BootstrapOutput {
         cluster: hex(&cluster_id),
         trusted_keys: keys.iter().map(key_id).collect(),
     };
-    output.print(&bootstrapped, |bootstrapped| {
+    output.print_change(Effect::of(changed), &bootstrapped, |bootstrapped| {
+        if !changed {
+            return format!(
+                "cluster  {}\nunchanged: this node belongs to that cluster already\n",
+                bootstrapped.cluster
+            );
+        }
         format!(
             "cluster  {}\ntrusts   {}\n\n\
              If the vendor gave you an activation code: leasehold cloud enroll --url URL CODE\n\
@@ -198,6 +219,20 @@ async fn init(options: &InitOptions, output: Output) -> Result<(), Failure> {
             bootstrapped.trusted_keys.join(", ")
         )
     })
+}
+
+/// The node's cluster, if a refused `init` only repeats its founding.
+async fn founded_with(
+    target: &AdminTarget,
+    keys: &[[u8; 32]],
+    failure: &Failure,
+) -> Option<Vec<u8>> {
+    if failure.code() != Code::Refused {
+        return None;
+    }
+    let status = status::fetch(target).await.ok()?;
+    let founding_keys = status.certificate?.founding_keys;
+    founding_keys.iter().map(|key| &key[..]).eq(keys).then(|| status.cluster_id.to_vec())
 }
 
 /// Bootstraps a cluster and returns its id.
@@ -313,6 +348,9 @@ pub(super) struct LevelOptions {
     /// can go back to its former version.
     #[arg(long)]
     raise: bool,
+    /// Changes nothing, and shows whether the level can rise.
+    #[arg(long, requires = "raise")]
+    dry_run: bool,
     #[command(flatten)]
     connection: AdminOptions,
 }
@@ -338,11 +376,17 @@ struct NodeLevel {
 async fn show_or_raise_level(options: &LevelOptions, output: Output) -> Result<(), Failure> {
     let target = options.connection.target().await?;
     let leader_check = LeaderCheck::fetch(&target).await?;
+    if options.dry_run {
+        return preview::dry_run(&target, Change::RaiseLevel(v1::RaiseLevelRequest {}), output)
+            .await;
+    }
+    let mut effect = None;
     if options.raise {
-        target.call(target.client().raise_level(v1::RaiseLevelRequest {})).await?;
+        let raised = target.call(target.client().raise_level(v1::RaiseLevelRequest {})).await?;
+        effect = Some(Effect::of(!raised.was_so));
     }
     let response = target.call(target.client().show_level(v1::ShowLevelRequest {})).await?;
-    leader_check.print(output, &ClusterLevel::from(response), level_text)
+    leader_check.print_after(output, effect, &ClusterLevel::from(response), level_text)
 }
 
 impl From<v1::ShowLevelResponse> for ClusterLevel {
@@ -358,9 +402,9 @@ impl From<v1::ShowLevelResponse> for ClusterLevel {
 }
 
 fn level_text(cluster: &ClusterLevel) -> String {
-    let mut nodes = new_table(&["NODE", "VERSION", "HIGHEST LEVEL"], &["NODE", "HIGHEST LEVEL"]);
+    let mut nodes = new_table(&["NODE", "VERSION", "HIGHEST LEVEL"], &["HIGHEST LEVEL"]);
     for node in &cluster.nodes {
-        nodes.add_row([node.node.to_string(), node.version.clone(), node.highest.to_string()]);
+        nodes.add_row([node_name(node.node), node.version.clone(), node.highest.to_string()]);
     }
     let level = cluster.level;
     let forecast = level_forecast_text(cluster);
@@ -401,7 +445,7 @@ mod tests {
     fn the_text_says_until_when_nodes_can_go_back_to_their_former_version() {
         let expected = "The cluster's format level is 1. It rises in 2h. Until then each node can \
                         go back to its former version.\n\n\
-                        NODE  VERSION  HIGHEST LEVEL\n   1  0.2.0                2\n   2  0.3.0                3\n";
+                        NODE  VERSION  HIGHEST LEVEL\n1     0.2.0                2\n2     0.3.0                3\n";
         assert_eq!(text_for(1, [2, 3], Some(7_200_000)), expected);
         for (highest, forecast) in [
             (

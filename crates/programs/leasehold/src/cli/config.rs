@@ -15,7 +15,7 @@ use rustix::fs::Access;
 use serde::Serialize;
 
 use super::log::start_log;
-use super::print::print_notice;
+use super::print::{Code, print_notice};
 use super::{Failure, Output};
 
 #[derive(Debug, Subcommand)]
@@ -63,7 +63,9 @@ pub(super) fn run(command: &ConfigCommand, output: Output) -> Result<(), Failure
     let warnings = check_files(&config).map_err(|error| {
         anyhow::Error::from(error).context(format!("{}: a file can't be used", file.display()))
     })?;
-    warnings.iter().for_each(|warning| print_notice(&format!("warning: {warning}")));
+    warnings
+        .iter()
+        .for_each(|warning| print_notice(Code::Configuration, &format!("warning: {warning}")));
     warn_of_unusable_addresses(&config);
     warn_of_unwritable_data_dir(&config.node.data_dir);
     let settings = config.settings().into_iter().map(SettingRow::from).collect();
@@ -80,7 +82,10 @@ fn warn_of_unusable_addresses(config: &NodeConfig) {
             Ok(true) => "stands for all addresses of a machine, so others can't use it".to_owned(),
             Ok(false) => continue,
         };
-        print_notice(&format!("warning: node.{key} = \"{address}\" {problem}"));
+        print_notice(
+            Code::Configuration,
+            &format!("warning: node.{key} = \"{address}\" {problem}"),
+        );
     }
 }
 
@@ -89,9 +94,12 @@ fn warn_of_unwritable_data_dir(data_dir: &Path) {
     let Some(existing) = data_dir.ancestors().find(|folder| folder.exists()) else { return };
     if rustix::fs::access(existing, Access::WRITE_OK | Access::EXEC_OK).is_err() {
         let data_dir = data_dir.display();
-        print_notice(&format!(
-            "warning: this user can't write to {data_dir}. Does the node run as another user?"
-        ));
+        print_notice(
+            Code::Configuration,
+            &format!(
+                "warning: this user can't write to {data_dir}. Does the node run as another user?"
+            ),
+        );
     }
 }
 

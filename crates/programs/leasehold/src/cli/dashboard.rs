@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::leaderless::LeaderCheck;
-use super::print::print_notice;
+use super::print::{Code, Effect, print_notice};
 use super::{Failure, Output, timespan};
 
 #[derive(Debug, Args)]
@@ -59,6 +59,9 @@ struct InviteOptions {
     /// Why, for the audit trail: at most 200 bytes.
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: String,
+    /// Makes another link even if this name has a valid invitation with this role.
+    #[arg(long)]
+    again: bool,
     #[command(flatten)]
     link: LinkOptions,
 }
@@ -85,7 +88,7 @@ struct SignInLinkOutput {
 #[derive(Debug, Serialize)]
 struct InvitationOutput {
     #[serde(flatten)]
-    link: SignInLinkOutput,
+    link: Option<SignInLinkOutput>,
     number: u64,
     lifetime_ms: u64,
 }
@@ -129,12 +132,13 @@ async fn print_own_link(options: &LinkOptions, output: Output) -> Result<(), Fai
     let response = target.call(target.dashboard().create_sign_in_link(request)).await?;
     let time = format_duration(response.valid_for_ms);
     let scope = if response.is_shared { "" } else { ", and only at this node" };
-    print_notice(&format!("open this link within {time}. It works once{scope}"));
+    print_notice(Code::Note, &format!("open this link within {time}. It works once{scope}"));
     if !response.is_shared && options.url.is_none() && !response.url.is_empty() {
         let url = &response.url;
-        print_notice(&format!(
-            "if your proxy always leads to this node, you can add `--url {url}`"
-        ));
+        print_notice(
+            Code::Note,
+            &format!("if your proxy always leads to this node, you can add `--url {url}`"),
+        );
     }
     output
         .print(&options.to_output(&response, &target.address()), |link| format!("{}\n", link.link))
@@ -147,18 +151,37 @@ async fn invite(options: &InviteOptions, output: Output) -> Result<(), Failure> 
         role: options.role.clone(),
         lifetime_ms: options.lifetime_ms,
         reason: options.reason.clone(),
+        if_missing: !options.again,
     };
-    let v1::CreateInvitationResponse { link, number, lifetime_ms } =
+    let v1::CreateInvitationResponse { link, number, lifetime_ms, was_so } =
         target.call(target.dashboard().create_invitation(request)).await?;
+    if was_so {
+        let name = &options.name;
+        print_notice(
+            Code::SecretNotRepeated,
+            &format!(
+                "unchanged: {name} has the invitation {number}, whose link can't be shown again. For another one, add --again"
+            ),
+        );
+        let earlier = InvitationOutput { link: None, number, lifetime_ms };
+        return output.print_change(Effect::of(false), &earlier, |_| String::new());
+    }
     let link = options.link.to_output(&link.unwrap_or_default(), &target.address());
-    print_notice(&format!(
-        "link {number} works once, within {}. Its session has the role {}, and ends in {}",
-        format_rough_duration(link.valid_for_ms),
-        options.role,
-        format_rough_duration(lifetime_ms),
-    ));
-    let invitation = InvitationOutput { link, number, lifetime_ms };
-    output.print(&invitation, |invitation| format!("{}\n", invitation.link.link))
+    print_notice(
+        Code::Note,
+        &format!(
+            "link {number} works once, within {}. Its session has the role {}, and ends in {}",
+            format_rough_duration(link.valid_for_ms),
+            options.role,
+            format_rough_duration(lifetime_ms),
+        ),
+    );
+    let text = format!("{}\n", link.link);
+    output.print_change(
+        Effect::CHANGED,
+        &InvitationOutput { link: Some(link), number, lifetime_ms },
+        |_| text,
+    )
 }
 
 async fn list(connection: &AdminOptions, output: Output) -> Result<(), Failure> {
@@ -173,9 +196,11 @@ async fn list(connection: &AdminOptions, output: Output) -> Result<(), Failure> 
 async fn revoke(options: &RevokeAccessOptions, output: Output) -> Result<(), Failure> {
     let target = options.connection.target().await?;
     let request = v1::EndSessionRequest { number: options.number, reason: options.reason.clone() };
-    target.call(target.dashboard().end_session(request)).await?;
+    let was_so = target.call(target.dashboard().end_session(request)).await?.was_so;
     let done = RevokedAccessOutput { revoked: options.number };
-    output.print(&done, |done| format!("revoked access {}\n", done.revoked))
+    output.print_change(Effect::of(!was_so), &done, |done| {
+        format!("revoked access {}\n", done.revoked)
+    })
 }
 
 impl LinkOptions {

@@ -213,13 +213,13 @@ impl DenialsOutput {
             let rows = self.lost_calls.iter().filter(|row| row.is_lost == is_lost);
             if rows.clone().next().is_some() {
                 let rows = rows.map(|row| (row.lost_call_cells(), row.tenant.as_deref()));
-                let table = new_tenant_table(LOST_CALL_COLUMNS, &["NODE"], rows);
+                let table = new_tenant_table(LOST_CALL_COLUMNS, &[], rows);
                 text += &format!("{heading}:\n{}\n", render_table(&table));
             }
         }
         if !self.denials.is_empty() {
             let rows = self.denials.iter().map(|row| (row.denial_cells(), row.tenant.as_deref()));
-            let table = new_tenant_table(DENIAL_COLUMNS, &["IN USE", "NODE"], rows);
+            let table = new_tenant_table(DENIAL_COLUMNS, &["IN USE"], rows);
             let heading = if text.is_empty() { "" } else { "callers that were denied:\n" };
             text += &format!("{heading}{}\n", render_table(&table));
         }
@@ -299,7 +299,7 @@ impl DenialRow {
             self.reason_text.clone(),
             in_use,
             self.site.clone(),
-            self.node.to_string(),
+            super::members::node_name(self.node),
             self.caller_text.clone(),
         ]
     }

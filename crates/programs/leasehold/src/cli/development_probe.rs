@@ -15,7 +15,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use super::Failure;
-use super::print::print_notice;
+use super::print::{self, print_notice};
 
 /// How long to retry while the port is closed. A script may have started the node a moment ago.
 const OPEN_PORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -48,7 +48,7 @@ pub(super) async fn require_development_node(
     let channel = endpoint.connect_with_connector_lazy(Connector::plain_text());
     let problem = match tokio::time::timeout(ANSWER_TIMEOUT, probe(channel, api)).await {
         Ok(Ok(true)) => {
-            print_notice(&format!("using the development node at {address}"));
+            print_notice(print::Code::Note, &format!("using the development node at {address}"));
             return Ok(());
         }
         Ok(Err(status)) if was_never_connected(&status) => {

@@ -16,6 +16,7 @@ use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
+use super::members::node_name;
 use super::print::non_empty;
 use super::{Failure, Output};
 
@@ -142,7 +143,9 @@ pub(super) async fn run(options: &DoctorOptions, output: Output) -> Result<(), F
     output.print(&diagnosis, |diagnosis| diagnosis.text(*steps))?;
     let mut of_hosts = super::status::fetch(&target).await?.typed_warnings;
     of_hosts.retain(|warning| warning.kind() == v1::WarningKind::Dependency);
-    of_hosts.iter().for_each(|warning| super::print::print_notice(&warning.text));
+    of_hosts.iter().for_each(|warning| {
+        super::print::print_notice(super::print::Code::Configuration, &warning.text)
+    });
     let DoctorRunSummary { failed, silent_nodes, .. } = &diagnosis.summary;
     match (failed, silent_nodes.as_slice()) {
         (0, []) => Ok(()),
@@ -168,12 +171,12 @@ impl DoctorRunSummary {
     }
 
     fn cells(&self) -> [String; 8] {
-        let silent: Vec<String> = self.silent_nodes.iter().map(u64::to_string).collect();
+        let silent: Vec<String> = self.silent_nodes.iter().copied().map(node_name).collect();
         [
             self.run.to_string(),
             self.at.clone().unwrap_or_else(|| "-".to_owned()),
             self.who.clone().unwrap_or_else(|| "-".to_owned()),
-            if self.all { "all".to_owned() } else { format!("node {}", self.node) },
+            if self.all { "all".to_owned() } else { format!("node {}", node_name(self.node)) },
             self.passed.to_string(),
             self.warned.to_string(),
             self.failed.to_string(),
@@ -318,7 +321,7 @@ impl PathEndpoints {
     }
 
     fn target_name(&self) -> String {
-        self.to_node.map_or_else(|| "vendor".to_owned(), |node| format!("node {node}"))
+        self.to_node.map_or_else(|| "vendor".to_owned(), |node| format!("node {}", node_name(node)))
     }
 
     fn text(&self) -> String {
@@ -337,7 +340,8 @@ impl PathResultRow {
         };
         let marks = STEP_NAMES.map(|name| mark(name).to_owned());
         let round_trip = self.round_trip_us.map_or_else(|| "-".to_owned(), format_us_as_ms);
-        let ends = [format!("node {from_node}"), self.ends.target_name(), address.clone()];
+        let ends =
+            [format!("node {}", node_name(*from_node)), self.ends.target_name(), address.clone()];
         ends.into_iter().chain(marks).chain([round_trip]).collect()
     }
 

@@ -31,7 +31,7 @@ use super::admin::check_address;
 use super::development_probe::{Api, require_development_node};
 use super::fallback_connector::RESOLVER_TIMEOUT;
 use super::files::home_path_parser;
-use super::print::print_notice;
+use super::print::{self, print_notice};
 use super::profile::{Profile, ProfileOption, flag_or_profile, missing_key_failure};
 use super::{Failure, Output};
 
@@ -252,12 +252,17 @@ async fn ask_in_turn(
             (Ok(Some(EngineRequestOutcome::Denied(denial))), Some(next))
                 if denial.is_node_specific =>
             {
-                print_notice(&format!("{}: {}; trying {next}", node.address(), denial.text));
+                print_notice(
+                    print::Code::NodeSkipped,
+                    &format!("{}: {}; trying {next}", node.address(), denial.text),
+                );
                 last_denial = Some((node, denial));
             }
             (Ok(Some(EngineRequestOutcome::Denied(denial))), None) => break (node, denial),
             (Ok(answer), _) => return answer.ok_or_else(unknown_response_failure),
-            (Err(error), Some(next)) => print_notice(&format!("{error}; trying {next}")),
+            (Err(error), Some(next)) => {
+                print_notice(print::Code::NodeSkipped, &format!("{error}; trying {next}"))
+            }
             (Err(error), None) => break last_denial.ok_or_else(|| request_failure(&error))?,
         }
     };
@@ -287,7 +292,10 @@ async fn take_first_answering(nodes: &mut Vec<Connection>) -> Result<Connection,
         let Some(next) = nodes.first() else { return Ok(node) };
         match node.list_nodes().await {
             Ok(_) => return Ok(node),
-            Err(error) => print_notice(&format!("{error}; trying {}", next.address())),
+            Err(error) => print_notice(
+                print::Code::NodeSkipped,
+                &format!("{error}; trying {}", next.address()),
+            ),
         }
     }
     Err(Failure::failed("no address is given"))

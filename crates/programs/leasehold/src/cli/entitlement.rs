@@ -15,7 +15,8 @@ use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::leaderless::LeaderCheck;
-use super::print::{hex, print_notice};
+use super::preview::{DRY_RUN_LINE, PreviewOutput};
+use super::print::{Effect, hex, print_risks};
 use super::set::LicenseSetOutput;
 use super::{AdminTarget, Failure, Output, set};
 
@@ -52,7 +53,9 @@ struct InstallOutput {
     changes: Option<Vec<SetChange>>,
     /// What an operator should know about the change.
     warnings: Vec<String>,
-    dry_run: bool,
+    /// Only in a dry run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    preview: Option<PreviewOutput>,
 }
 
 #[derive(Debug, Serialize)]
@@ -71,7 +74,8 @@ struct EntitlementOutput {
 pub(super) async fn run(command: EntitlementCommand, output: Output) -> Result<(), Failure> {
     match command {
         EntitlementCommand::Install(options) => {
-            output.print(&install(options).await?, InstallOutput::text)
+            let (effect, installed) = install(options).await?;
+            output.print_change(effect, &installed, InstallOutput::text)
         }
         EntitlementCommand::Show(connection) => show(&connection.target().await?, output).await,
     }
@@ -82,7 +86,7 @@ pub(super) async fn run(command: EntitlementCommand, output: Output) -> Result<(
 ///
 /// # Errors
 /// If the cluster rejects the entitlement.
-async fn install(options: InstallOptions) -> Result<InstallOutput, Failure> {
+async fn install(options: InstallOptions) -> Result<(Effect, InstallOutput), Failure> {
     let InstallOptions { file, reason, force, dry_run, connection } = options;
     let entitlement = read_entitlement_file(&file)?;
     let target = connection.target().await?;
@@ -97,26 +101,34 @@ async fn install(options: InstallOptions) -> Result<InstallOutput, Failure> {
     let mut serial = 0;
     let mut changes = None;
     let mut warnings = Vec::new();
+    let mut outcome = v1::Preview::default();
     if let Some(preview) = preview {
-        preview.warnings.iter().for_each(|warning| print_notice(warning));
+        print_risks(&preview.warnings);
         serial = preview.serial;
+        outcome = preview.preview.unwrap_or_default();
         warnings = preview.warnings;
         changes = Some(diff_sets(preview.before, preview.after));
     }
-    if !dry_run {
-        let request =
-            v1::InstallEntitlementRequest { entitlement: entitlement.into(), reason, force };
-        serial = target.call(target.client().install_entitlement(request)).await?.serial;
+    if dry_run {
+        let preview = PreviewOutput::from(outcome);
+        return Ok((
+            preview.effect(),
+            InstallOutput { serial, changes, warnings, preview: Some(preview) },
+        ));
     }
-    Ok(InstallOutput { serial, changes, warnings, dry_run })
+    print_risks(&Vec::from_iter(outcome.is_harmful.then_some(outcome.verdict)));
+    let request = v1::InstallEntitlementRequest { entitlement: entitlement.into(), reason, force };
+    let v1::InstallEntitlementResponse { serial, was_so } =
+        target.call(target.client().install_entitlement(request)).await?;
+    Ok((Effect::of(!was_so), InstallOutput { serial, changes, warnings, preview: None }))
 }
 
 impl InstallOutput {
     fn text(&self) -> String {
         let changes = self.changes.as_ref().map(|changes| changes_text(changes));
         let changes = changes.unwrap_or_default();
-        if self.dry_run {
-            return format!("{changes}nothing was changed: this was a dry run\n");
+        if let Some(preview) = &self.preview {
+            return format!("{}{changes}{DRY_RUN_LINE}", preview.text());
         }
         format!("entitlement {} is in force\n{changes}", self.serial)
     }

@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::leaderless::LeaderCheck;
-use super::print::{non_empty, print_notice};
+use super::print::{Code, non_empty, print_notice};
 use super::timespan::{self, TimeArgument};
 use super::{AdminTarget, Exit, Failure, Output};
 
@@ -65,7 +65,10 @@ async fn resolve_since(
         matches!(time, TimeArgument::Days(..) | TimeArgument::Clock { zone: None, .. });
     if output == Output::Table && depends_on_zone && !now.time_zone().to_offset(since).is_zero() {
         let zone_name = now.time_zone().iana_name().unwrap_or("UTC");
-        print_notice(&format!("events since {since:.0}, which is {local} in {zone_name}"));
+        print_notice(
+            Code::Note,
+            &format!("events since {since:.0}, which is {local} in {zone_name}"),
+        );
     }
     Ok(since.as_millisecond())
 }
@@ -187,7 +190,10 @@ impl EventReader {
 
     /// Writes a message to standard error, so that it does not mix with the events.
     fn print_notice(&self, message: &str) {
-        print_notice(&format!("{message}; the last event was {}", self.last_event_number));
+        print_notice(
+            Code::Note,
+            &format!("{message}; the last event was {}", self.last_event_number),
+        );
     }
 }
 

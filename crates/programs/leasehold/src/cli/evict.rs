@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::fanout::warn_of_silent_nodes;
-use super::print::{non_empty, print_notice};
+use super::print::{Code, Effect, non_empty, print_notice, print_risks};
 use super::{Failure, Output, timespan};
 
 /// For a request that reads all running calls, and may then wait for an election.
@@ -95,9 +95,13 @@ pub(super) async fn run(options: EvictOptions, output: Output) -> Result<(), Fai
     } = target.call_with_timeout(SCAN_TIMEOUT, target.policies().evict(request)).await?;
     let matching = MatchingCalls::new(evicted, silent_nodes, may_lack_calls);
     let result = EvictOutput { ordered: !options.dry_run, matching, free_within_ms, warnings };
-    output.print(&result, EvictOutput::text)?;
+    let effect = Effect::new(
+        !result.matching.is_empty() || result.matching.is_incomplete(),
+        options.dry_run,
+    );
+    output.print_change(effect, &result, EvictOutput::text)?;
     result.matching.warn_if_incomplete();
-    result.warnings.iter().for_each(|warning| print_notice(warning));
+    print_risks(&result.warnings);
     Ok(())
 }
 
@@ -141,7 +145,7 @@ impl MatchingCalls {
     pub(super) fn warn_if_incomplete(&self) {
         warn_of_silent_nodes(&self.silent_nodes, "their calls are");
         if self.may_lack_calls {
-            print_notice(UNLISTED_CALLS_NOTE);
+            print_notice(Code::Incomplete, UNLISTED_CALLS_NOTE);
         }
     }
 

@@ -5,8 +5,6 @@
 //! outage, or an operator activates it. An *outage* also includes the time in which an operator has
 //! *drained* the site, so that it grants nothing new. A *checkout* is a grant of license units for
 //! one phone call.
-//!
-//! The commands `site` and `set` reuse this file's dry-run output.
 
 use std::time::Duration;
 
@@ -15,13 +13,14 @@ use leasehold_display::{
     format_duration, format_timestamp, new_table, render_table, set_state_name,
 };
 use leasehold_wire::v1;
+use leasehold_wire::v1::preview_change_request::Change;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::leaderless::{LeaderCheck, LeaderlessStatus};
-use super::print::write_stdout;
+use super::print::{Effect, write_stdout};
 use super::what_if::{self, WhatIfOptions};
-use super::{Exit, Failure, Output, timespan};
+use super::{Exit, Failure, Output, preview, timespan};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum FailoverCommand {
@@ -32,8 +31,7 @@ pub(super) enum FailoverCommand {
     /// Returns a backup set to standby: cancels a manual activation, and ignores the outages in
     /// progress.
     StandDown(StandDownOptions),
-    /// Shows what would be left if a site or a node stopped now: whether there is a majority, and
-    /// how many units and connections are free.
+    /// Says whether you can stop a site or a node now. Exit code 5: callers would suffer.
     WhatIf(WhatIfOptions),
 }
 
@@ -59,6 +57,9 @@ pub(super) struct ActivateOptions {
     /// Records the activation as an exercise, unless a site has an outage.
     #[arg(long)]
     drill: bool,
+    /// Changes nothing, and shows what the sites could grant afterwards.
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     connection: AdminOptions,
 }
@@ -70,6 +71,9 @@ pub(super) struct StandDownOptions {
     /// Why, for the event log: at most 200 bytes.
     #[arg(long, value_name = "TEXT")]
     reason: String,
+    /// Changes nothing, and shows what the sites could grant afterwards.
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     connection: AdminOptions,
 }
@@ -142,24 +146,45 @@ struct FailoverChangeOutput {
 pub(super) async fn run(command: FailoverCommand, output: Output) -> Result<(), Failure> {
     match command {
         FailoverCommand::Status(options) => show(&options, output).await,
-        FailoverCommand::Activate(ActivateOptions { set, reason, for_ms, drill, connection }) => {
+        FailoverCommand::Activate(ActivateOptions {
+            set,
+            reason,
+            for_ms,
+            drill,
+            dry_run,
+            connection,
+        }) => {
             let target = connection.target().await?;
             // 0 means no time limit.
             let for_ms = for_ms.unwrap_or(0);
             let request = v1::ActivateSetRequest { set: set.clone(), for_ms, reason, drill };
-            target.call(target.failover().activate_set(request)).await?;
-            print_change(output, set, "lends", "is active")
+            if dry_run {
+                return preview::dry_run(&target, Change::ActivateSet(request), output).await;
+            }
+            if target.call(target.failover().activate_set(request)).await?.was_so {
+                return print_change(
+                    output,
+                    false,
+                    set,
+                    "lends",
+                    "unchanged: it is active already",
+                );
+            }
+            print_change(output, true, set, "lends", "is active")
         }
-        FailoverCommand::StandDown(StandDownOptions { set, reason, connection }) => {
+        FailoverCommand::StandDown(StandDownOptions { set, reason, dry_run, connection }) => {
             let target = connection.target().await?;
             let request = v1::StandDownSetRequest { set: set.clone(), reason };
-            let was_unchanged =
-                target.call(target.failover().stand_down_set(request)).await?.was_so;
-            let unchanged = "unchanged: it is on standby already, and a later outage activates it";
-            if was_unchanged {
-                return print_change(output, set, unchanged, unchanged);
+            if dry_run {
+                return preview::dry_run(&target, Change::StandDownSet(request), output).await;
             }
-            print_change(output, set, "lends nothing new", "grants nothing new")
+            preview::warn(&target, Change::StandDownSet(request.clone())).await;
+            if target.call(target.failover().stand_down_set(request)).await?.was_so {
+                let unchanged =
+                    "unchanged: it is on standby already, and a later outage activates it";
+                return print_change(output, false, set, unchanged, unchanged);
+            }
+            print_change(output, true, set, "lends nothing new", "grants nothing new")
         }
         FailoverCommand::WhatIf(options) => what_if::show(options, output).await,
     }
@@ -193,11 +218,12 @@ async fn show(options: &StatusOptions, output: Output) -> Result<(), Failure> {
 /// values of `change`, so they must stay the same. In them, "lends" means "grants".
 fn print_change(
     output: Output,
+    changed: bool,
     set: String,
     change: &'static str,
     text: &'static str,
 ) -> Result<(), Failure> {
-    output.print(&FailoverChangeOutput { set, change }, |changed| {
+    output.print_change(Effect::of(changed), &FailoverChangeOutput { set, change }, |changed| {
         format!("set {} {text}\n", changed.set)
     })
 }
@@ -381,42 +407,4 @@ pub(super) fn text(status: &FailoverStatus) -> String {
         text.extend(["\n", &render_table(&episodes)]);
     }
     text
-}
-
-/// The result of `--dry-run`: which sites would gain or lose the use of which license sets.
-#[derive(Debug, Serialize)]
-pub(super) struct DryRunOutput {
-    changes: Vec<SetAccessChange>,
-}
-
-#[derive(Debug, Serialize)]
-struct SetAccessChange {
-    site: String,
-    set: String,
-    /// Whether the site could use the set's units after the change.
-    may_draw: bool,
-}
-
-impl DryRunOutput {
-    pub(super) fn from_changes(changes: Vec<v1::DrawChange>) -> Self {
-        let changes = changes.into_iter().map(|change| {
-            let v1::DrawChange { site, set, may_draw } = change;
-            SetAccessChange { site, set, may_draw }
-        });
-        Self { changes: changes.collect() }
-    }
-
-    pub(super) fn text(&self) -> String {
-        let rows = self.changes.iter().map(|SetAccessChange { site, set, may_draw }| {
-            if *may_draw {
-                format!("site {site} could use units of set {set}\n")
-            } else {
-                format!("site {site} could no longer use units of set {set}\n")
-            }
-        });
-        let rows: String = rows.collect();
-        let no_changes =
-            if rows.is_empty() { "every site could use the same sets as now\n" } else { "" };
-        format!("{rows}{no_changes}nothing was changed: this was a dry run\n")
-    }
 }

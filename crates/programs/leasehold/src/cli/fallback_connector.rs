@@ -1,5 +1,5 @@
-//! A tonic connector with client-side failover: it tries several node addresses in order, and
-//! returns the first connection that opens. `AdminTarget` uses it for `--admin a,b,c`.
+//! A tonic connector with client-side failover, like Happy Eyeballs (RFC 8305): it tries several node addresses in
+//! order, without waiting long for any, and returns the first connection that opens.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -7,24 +7,26 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use hyper_util::rt::TokioIo;
 use leasehold_host::Resolver;
 use leasehold_transport::{ConnectorError, WatchedConnector, WatchedSocket};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::codegen::http::Uri;
 use tower::Service;
 
-use super::print::print_notice;
+use super::print::{Code, print_notice};
 
 /// Time to open a connection to a node, which may be in another data center.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The shorter time to open a connection while there are other addresses to try.
-pub(super) const CONNECT_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// After this time, the next address is tried, too. A TLS connection to another site takes less.
+pub(super) const ATTEMPT_DELAY: Duration = Duration::from_millis(400);
 /// How long a command waits for DNS lookups, in addition to its own timeout. This is long enough to
 /// try three name servers: the resolver asks the second after 5 s, and the third after 8 s or more.
 pub(super) const RESOLVER_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// Tries one address after the other. A request is sent only after a connection was made, so no
+/// A request is sent only over the one connection that is returned, so no
 /// command is carried out by two nodes.
 #[derive(Clone, Debug)]
 pub(super) struct FallbackConnector {
@@ -62,23 +64,44 @@ impl FallbackConnector {
         // All names are resolved concurrently, so a slow resolver costs its time only once.
         let resolver_deadline = Instant::now() + RESOLVER_TIMEOUT;
         addresses.iter().for_each(|address| resolver.refresh(address, RESOLVER_TIMEOUT));
-        let mut addresses = addresses.iter().peekable();
-        loop {
-            let address = addresses.next().cloned().unwrap_or_default();
-            last_tried.set(&address);
-            if resolver.cached_addresses(&address).is_empty() {
+        let attempt = async |address: &str| {
+            if resolver.cached_addresses(address).is_empty() {
                 // If the lookup fails or times out, the attempt to connect below reports it.
-                let _ = timeout_at(resolver_deadline, resolver.look_up(&address)).await;
+                let _ = timeout_at(resolver_deadline, resolver.look_up(address)).await;
             }
-            let timeout =
-                if addresses.peek().is_some() { CONNECT_ATTEMPT_TIMEOUT } else { CONNECT_TIMEOUT };
             let uri: Uri = format!("http://{address}").parse().unwrap_or_default();
-            match connector.clone().with_timeout(timeout).call(uri).await {
-                Ok(socket) => return Ok(socket),
-                Err(error) => match addresses.peek() {
-                    Some(next) => print_notice(&format!("{error}; trying {next}")),
-                    None => return Err(error),
-                },
+            (address.to_owned(), connector.clone().with_timeout(CONNECT_TIMEOUT).call(uri).await)
+        };
+        let mut untried = addresses.iter().peekable();
+        let mut attempts = FuturesUnordered::new();
+        let mut silent = Vec::new();
+        loop {
+            if let Some(address) = untried.next() {
+                last_tried.set(address);
+                attempts.push(attempt(address));
+                silent.push(address.clone());
+            }
+            let (address, result) = tokio::select! {
+                Some(ended) = attempts.next() => ended,
+                () = sleep(ATTEMPT_DELAY), if untried.peek().is_some() => continue,
+            };
+            last_tried.set(&address);
+            let position = silent.iter().position(|other| *other == address).unwrap_or(0);
+            silent.remove(position);
+            match (result, untried.peek().copied().or(silent.first())) {
+                (Ok(socket), _) => {
+                    for skipped in &silent[..position] {
+                        print_notice(
+                            Code::NodeSkipped,
+                            &format!("{skipped} has not answered; using {address}"),
+                        );
+                    }
+                    return Ok(socket);
+                }
+                (Err(error), Some(next)) => {
+                    print_notice(Code::NodeSkipped, &format!("{error}; trying {next}"))
+                }
+                (Err(error), None) => return Err(error),
             }
         }
     }

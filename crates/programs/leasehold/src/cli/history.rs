@@ -19,7 +19,7 @@ use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
-use super::print::{print_notice, write_stdout};
+use super::print::{Code, print_notice, write_stdout};
 use super::timespan::{self, TimeArgument};
 use super::usage_months::TenantSelection;
 use super::{Failure, Output, tenant_history};
@@ -161,12 +161,15 @@ pub(super) async fn run(options: &HistoryOptions, output: Output) -> Result<(), 
     let history = HistoryOutput::from(response);
     if *csv {
         if let Some(gaps) = history.gaps_warning() {
-            print_notice(&gaps);
+            print_notice(Code::Incomplete, &gaps);
         }
         let is_inexact =
             |row: &HistoryOutputRow| row.went_without.is_some() && !row.went_without_exact;
         if !options.all_columns && history.rows.iter().any(is_inexact) {
-            print_notice("went_without is not exact in some rows: --all-columns shows which");
+            print_notice(
+                Code::Incomplete,
+                "went_without is not exact in some rows: --all-columns shows which",
+            );
         }
         return write_stdout(&history.csv(options.all_columns));
     }

@@ -8,7 +8,7 @@ use leasehold_display::{format_duration, recovery_advice};
 use leasehold_wire::v1;
 use serde::Serialize;
 
-use super::print::print_notice;
+use super::print::{Code, Effect, print_notice};
 use super::{AdminTarget, Exit, Failure, Output};
 
 /// Whether the cluster has a leader, as the answering node knows it.
@@ -72,9 +72,17 @@ impl LeaderCheck {
             ..answer.leaderless.into()
         });
         if let Some(leaderless) = &leaderless {
-            print_notice(&leaderless.text());
+            print_notice(Code::NoLeader, &leaderless.text());
         }
         Ok(Self { leaderless })
+    }
+
+    pub(super) fn to_answer(&self) -> Option<LeaderlessAnswer> {
+        let LeaderlessStatus { answer, leader_seen_at, .. } = self.leaderless.as_ref()?;
+        Some(LeaderlessAnswer {
+            leaderless: answer.clone(),
+            leader_seen_at: leader_seen_at.clone(),
+        })
     }
 
     pub(super) fn answer(&self) -> Option<&v1::Leaderless> {
@@ -91,8 +99,22 @@ impl LeaderCheck {
         content: &T,
         text: impl FnOnce(&T) -> String,
     ) -> Result<(), Failure> {
+        self.print_after(output, None, content, text)
+    }
+
+    /// Like [`LeaderCheck::print`], for a command that may have made a change.
+    pub(super) fn print_after<T: Serialize>(
+        &self,
+        output: Output,
+        effect: Option<Effect>,
+        content: &T,
+        text: impl FnOnce(&T) -> String,
+    ) -> Result<(), Failure> {
         let checked = LeaderCheckedOutput { leaderless: &self.leaderless, content };
-        output.print(&checked, |checked| text(checked.content))?;
+        match effect {
+            Some(effect) => output.print_change(effect, &checked, |checked| text(checked.content)),
+            None => output.print(&checked, |checked| text(checked.content)),
+        }?;
         self.require_leader()
     }
 

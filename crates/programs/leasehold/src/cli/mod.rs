@@ -4,7 +4,7 @@
 //! node's admin API through `admin`, convert the response to a serializable struct, and print it.
 //!
 //! Results go to standard output, as tables for people or as JSON for scripts. Errors go to
-//! standard error, in one line. Every JSON document has `"schema": 1`. While this number stays the
+//! standard error, in one line of text or JSON. Every JSON document has `"schema": 1`. While this number stays the
 //! same, fields may be added, but none is removed or changed.
 
 mod admin;
@@ -35,10 +35,12 @@ mod files;
 mod history;
 mod leaderless;
 mod log;
+mod members;
 mod node;
 mod outage;
 mod policy;
 mod policy_effects;
+mod preview;
 mod print;
 mod profile;
 mod recover;
@@ -48,6 +50,7 @@ mod run;
 mod serve;
 mod serve_dev;
 mod set;
+mod setup;
 mod shell;
 mod site;
 mod status;
@@ -69,6 +72,7 @@ use admin::AdminTarget;
 use anyhow::Context;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use leasehold_help::CommandGroup;
+use leasehold_help::script::{self, has_arguments};
 pub use print::{Exit, Failure, Output};
 
 /// Leasehold grants license units to speech engines, from one node or from a cluster of nodes.
@@ -88,7 +92,10 @@ struct CliArguments {
 }
 
 const GROUPS: &[CommandGroup] = &[
-    CommandGroup { heading: "Run nodes", names: &["demo", "serve", "config", "certs", "bench"] },
+    CommandGroup {
+        heading: "Run nodes",
+        names: &["demo", "setup", "serve", "config", "certs", "bench"],
+    },
     CommandGroup {
         heading: "Watch and diagnose",
         names: &[
@@ -127,6 +134,7 @@ Exit codes:
   2    the command line is wrong
   3    the node could not be reached, or knows no leader: try again, or another node
   4    serve: the node was removed from its cluster; its log says what to do
+  5    failover what-if: callers would suffer
   75   run: the license was denied; once the command runs, the exit code is its own
   130  ended by Ctrl-C";
 
@@ -134,6 +142,9 @@ Exit codes:
 enum CliCommand {
     /// Runs a node until Ctrl-C or SIGTERM stops it. To try Leasehold, run `leasehold serve --dev`.
     Serve(serve::ServeOptions),
+    /// Writes all files that a cluster needs: for each node, for engines, for Prometheus and for you. Run it again to
+    /// add nodes.
+    Setup(setup::SetupOptions),
     /// Checks a node's configuration without starting the node.
     #[command(subcommand)]
     Config(config::ConfigCommand),
@@ -219,10 +230,23 @@ enum CliCommand {
 /// Parses the command line, runs the command and returns the exit code.
 pub fn main() -> ExitCode {
     let program = leasehold_help::with_groups(CliArguments::command(), GROUPS);
+    script::start(
+        "leasehold",
+        has_arguments(&["--output", "json"]) || has_arguments(&["--output=json"]),
+    );
     let matches =
         leasehold_help::parse_with_tip(program, "--json", "for JSON, use '--output json'");
-    let arguments = CliArguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    run(arguments).unwrap_or_else(|failure| failure.report())
+    match matches.and_then(|matches| CliArguments::from_arg_matches(&matches)) {
+        Ok(arguments) => run(arguments).unwrap_or_else(|failure| failure.report()),
+        Err(error) => {
+            script::report_usage(&error);
+            if has_arguments(&["--check"]) {
+                status::UNKNOWN_EXIT.into()
+            } else {
+                Exit::Usage.into()
+            }
+        }
+    }
 }
 
 fn run(arguments: CliArguments) -> Result<ExitCode, Failure> {
@@ -244,6 +268,7 @@ async fn run_command(CliArguments { output, command }: CliArguments) -> Result<E
     let result = match command {
         CliCommand::Run(arguments) => return Box::pin(run::run(arguments)).await,
         CliCommand::Serve(options) => Box::pin(serve::run(&options, output)).await,
+        CliCommand::Setup(options) => setup::run(&options, output),
         CliCommand::Config(command) => config::run(&command, output),
         CliCommand::Demo(options) => Box::pin(demo::run(&options, output)).await,
         CliCommand::Bench(options) => Box::pin(bench::run(&options, output)).await,
@@ -251,6 +276,9 @@ async fn run_command(CliArguments { output, command }: CliArguments) -> Result<E
         CliCommand::Node(command) => node::run(command, output).await,
         CliCommand::Backup(command) => Box::pin(backup::run(command, output)).await,
         CliCommand::Recover(options) => Box::pin(recover::run(options, output)).await,
+        CliCommand::Status(options) if options.check => {
+            return Ok(Box::pin(status::check(&options, output)).await);
+        }
         CliCommand::Status(options) => Box::pin(status::run(&options, output)).await,
         CliCommand::Outage(command) => outage::run(command, output).await,
         CliCommand::Set(command) => set::run(command, output).await,

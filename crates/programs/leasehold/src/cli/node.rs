@@ -10,12 +10,13 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use leasehold_types::names::{NodeId, NodeName};
 use leasehold_wire::v1;
+use leasehold_wire::v1::preview_change_request::Change;
 use serde::Serialize;
 
 use super::admin::{AdminOptions, BOOTSTRAP_TIMEOUT};
-use super::print::print_notice;
+use super::print::{Code, Effect, print_risks};
 use super::strangers::{self, OtherMachines};
-use super::{AdminTarget, Failure, Output, status, what_if};
+use super::{AdminTarget, Failure, Output, preview, status};
 
 /// A removal waits up to 30 s for a copy of the history of use, and then takes as long as any change.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(45);
@@ -31,7 +32,7 @@ pub(super) enum NodeCommand {
     Promote(NodeActionOptions),
     /// Removes a node for good. Its id is never used again. If no other node has the history of use
     /// yet, this waits up to 30 s for the copy.
-    Remove(NodeActionOptions),
+    Remove(RemoveOptions),
     /// Ends a node's lease now. Once the node has learned of that, it grants nothing until `node unfence`.
     Fence(FenceOptions),
     /// Lets a fenced node grant licenses again.
@@ -65,6 +66,15 @@ pub(super) struct MemberOptions {
 }
 
 #[derive(Debug, Args)]
+pub(super) struct RemoveOptions {
+    /// Changes nothing, and shows what the sites could grant afterwards.
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    order: NodeActionOptions,
+}
+
+#[derive(Debug, Args)]
 pub(super) struct FenceOptions {
     /// Confirms that the machine is off and stays off. Its running calls then move to other nodes
     /// at once. This is refused if the node answers. If it runs unseen, units may be used twice.
@@ -76,6 +86,9 @@ pub(super) struct FenceOptions {
     /// again, they may be used twice.
     #[arg(long)]
     gone: bool,
+    /// Changes nothing, and shows what the sites could grant afterwards.
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     other_machines: OtherMachines,
     // `order` holds the options that most node commands share: the node, and the operator's reason.
@@ -125,75 +138,71 @@ pub(super) async fn run(command: NodeCommand, output: Output) -> Result<(), Fail
             let added = target
                 .call_with_timeout(BOOTSTRAP_TIMEOUT, target.client().add_node(request))
                 .await?;
-            added.warnings.iter().for_each(|warning| print_notice(warning));
-            print_change(output, added.node_id, "joined")
+            print_risks(&added.warnings);
+            print_change(output, added.node_id, added.was_so, ["joined"; 2])
         }
         NodeCommand::Promote(NodeActionOptions { member, reason }) => {
             let (node, target) = member.resolve().await?;
             let request = v1::PromoteNodeRequest { node_id: node, reason };
-            // `was_so` means that the node was already in the requested state.
-            let was_unchanged = target.call(target.client().promote_node(request)).await?.was_so;
-            print_change(
-                output,
-                node,
-                if was_unchanged { "unchanged: it votes already" } else { "promoted" },
-            )
+            let was_so = target.call(target.client().promote_node(request)).await?.was_so;
+            print_change(output, node, was_so, ["promoted", "unchanged: it votes already"])
         }
         NodeCommand::Remove(options) => remove(options, output).await,
         NodeCommand::Fence(options) => fence(options, output).await,
         NodeCommand::Unfence(NodeActionOptions { member, reason }) => {
             let (node, target) = member.resolve().await?;
             let request = v1::UnfenceNodeRequest { node_id: node, reason };
-            let was_unchanged = target.call(target.client().unfence_node(request)).await?.was_so;
-            let change =
-                if was_unchanged { "unchanged: it was not fenced" } else { "let in again" };
-            print_change(output, node, change)
+            let was_so = target.call(target.client().unfence_node(request)).await?.was_so;
+            print_change(output, node, was_so, ["let in again", "unchanged: it was not fenced"])
         }
         NodeCommand::StepDown(NodeActionOptions { member, reason }) => {
             let (node, target) = member.resolve().await?;
             let request = v1::StepDownRequest { node_id: node, reason };
-            let was_unchanged = target.call(target.client().step_down(request)).await?.was_so;
-            print_change(
-                output,
-                node,
-                if was_unchanged { "unchanged: it does not lead" } else { "stepped down" },
-            )
+            let was_so = target.call(target.client().step_down(request)).await?.was_so;
+            print_change(output, node, was_so, ["stepped down", "unchanged: it does not lead"])
         }
         NodeCommand::SetAddress(AddressOptions { order, address }) => {
             let NodeActionOptions { member, reason } = order;
             let (node, target) = member.resolve().await?;
             let request =
                 v1::SetNodeAddressRequest { node_id: node, peer_address: address, reason };
-            target.call(target.client().set_node_address(request)).await?;
-            print_change(output, node, "reached at its new address")
+            let was_so = target.call(target.client().set_node_address(request)).await?.was_so;
+            print_change(output, node, was_so, ["reached at its new address"; 2])
         }
     }
 }
 
-async fn remove(options: NodeActionOptions, output: Output) -> Result<(), Failure> {
-    let NodeActionOptions { member, reason } = options;
-    let (node, target) = member.resolve().await?;
-    warn_of_loss(&target, node, v1::Departure::Removed).await;
-    remove_member(&target, node, reason).await?;
-    print_change(output, node, "removed")
+async fn remove(options: RemoveOptions, output: Output) -> Result<(), Failure> {
+    let RemoveOptions { dry_run, order: NodeActionOptions { member, reason } } = options;
+    let target = member.connection.target().await?;
+    let node = member.node.resolve(&target, find_former_node_id).await?;
+    let change = Change::RemoveNode(v1::RemoveNodeRequest { node_id: node, reason: String::new() });
+    if dry_run {
+        return preview::dry_run(&target, change, output).await;
+    }
+    preview::warn(&target, change).await;
+    let was_so = remove_member(&target, node, reason).await?;
+    print_change(output, node, was_so, ["removed"; 2])
 }
 
+/// Returns whether the node was removed already.
 pub(super) async fn remove_member(
     target: &AdminTarget,
     node: u64,
     reason: String,
-) -> Result<(), Failure> {
+) -> Result<bool, Failure> {
     let request = v1::RemoveNodeRequest { node_id: node, reason };
     let removed =
         target.call_with_timeout(REMOVAL_TIMEOUT, target.client().remove_node(request)).await?;
-    removed.warnings.iter().for_each(|warning| print_notice(warning));
-    Ok(())
+    print_risks(&removed.warnings);
+    Ok(removed.was_so)
 }
 
 async fn fence(options: FenceOptions, output: Output) -> Result<(), Failure> {
     let FenceOptions {
         powered_off,
         gone,
+        dry_run,
         other_machines,
         order: NodeActionOptions { member, reason },
     } = options;
@@ -208,11 +217,19 @@ async fn fence(options: FenceOptions, output: Output) -> Result<(), Failure> {
         )
         .await?;
     }
-    warn_of_loss(&target, node, v1::Departure::Fenced).await;
     let request = v1::FenceNodeRequest { node_id: node, powered_off, reason, gone };
+    if dry_run {
+        return preview::dry_run(&target, Change::FenceNode(request), output).await;
+    }
+    preview::warn(&target, Change::FenceNode(request.clone())).await;
     let fenced = target.call(target.client().fence_node(request)).await?;
-    fenced.warnings.iter().for_each(|warning| print_notice(warning));
-    print_change(output, node, if gone { "fenced and declared gone" } else { "fenced" })
+    print_risks(&fenced.warnings);
+    print_change(
+        output,
+        node,
+        fenced.was_so,
+        [if gone { "fenced and declared gone" } else { "fenced" }; 2],
+    )
 }
 
 /// Refuses `option` for a node that answers the operator. The leader does the same, but can't
@@ -284,12 +301,21 @@ impl NodeArgument {
 
     /// Returns the node's id. If a name is given, asks the cluster for the id.
     pub(super) async fn resolve_id(&self, target: &AdminTarget) -> Result<u64, Failure> {
+        self.resolve(target, find_node_id).await
+    }
+
+    async fn resolve(
+        &self,
+        target: &AdminTarget,
+        find: fn(&str, &[v1::NodeStatus]) -> Result<u64, String>,
+    ) -> Result<u64, Failure> {
         let name = match self {
             Self::Id(id) => return Ok(*id),
             Self::Name(name) => name,
         };
         let status = target.call(target.client().status(v1::StatusRequest::default())).await?;
-        find_node_id(name, &status.nodes).map_err(Failure::failed)
+        find(name, &status.nodes)
+            .map_err(|message| Failure::failed(message).with_code(Code::NotFound))
     }
 }
 
@@ -309,16 +335,28 @@ pub(super) fn find_node_id(name: &str, nodes: &[v1::NodeStatus]) -> Result<u64, 
     }
 }
 
-/// Warns of what the cluster would lose without the node. `departure` says whether the node is
-/// removed, or is fenced and keeps its vote. The command proceeds in any case.
-async fn warn_of_loss(target: &AdminTarget, node_id: u64, departure: v1::Departure) {
-    let request = v1::WhatIfRequest { site: String::new(), node_id, departure: departure.into() };
-    what_if::warn_of_loss(target, request).await;
+/// Like [`find_node_id`]. If no member has the name, a removed node will do.
+fn find_former_node_id(name: &str, nodes: &[v1::NodeStatus]) -> Result<u64, String> {
+    let named = Vec::from_iter(nodes.iter().filter(|node| node.name == name));
+    match named.first() {
+        Some(former) if named.iter().all(|node| node.lease() == v1::LeaseState::Removed) => {
+            Ok(former.node_id)
+        }
+        Some(_) | None => find_node_id(name, nodes),
+    }
 }
 
-fn print_change(output: Output, node: u64, change: &'static str) -> Result<(), Failure> {
-    output.print(&NodeChangeOutput { node, change }, |changed| {
-        format!("node {} {}\n", changed.node, changed.change)
+/// `changes`: the value of the field `change` after a change, and without one. Scripts match on both.
+fn print_change(
+    output: Output,
+    node: u64,
+    was_so: bool,
+    changes: [&'static str; 2],
+) -> Result<(), Failure> {
+    let change = changes[usize::from(was_so)];
+    let unchanged = if was_so && changes[0] == change { " already: unchanged" } else { "" };
+    output.print_change(Effect::of(!was_so), &NodeChangeOutput { node, change }, |_| {
+        format!("node {node} {change}{unchanged}\n")
     })
 }
 

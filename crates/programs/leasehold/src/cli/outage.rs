@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::leaderless::LeaderCheck;
+use super::print::Effect;
 use super::{AdminTarget, Failure, Output};
 
 #[derive(Debug, Subcommand)]
@@ -84,11 +85,15 @@ async fn acknowledge(options: AcknowledgeOptions, output: Output) -> Result<(), 
             acknowledged.extend(open.map(|outage| outage.number).filter(|open| *open <= up_to));
         }
     }
-    output.print(&AcknowledgeOutput { acknowledged }, |done| match &done.acknowledged[..] {
-        [] => "unchanged: there is nothing to acknowledge\n".to_owned(),
-        [number] => format!("acknowledged outage {number}\n"),
-        numbers => format!("acknowledged outages {}\n", format_list(numbers)),
-    })
+    output.print_change(
+        Effect::of(!acknowledged.is_empty()),
+        &AcknowledgeOutput { acknowledged },
+        |done| match &done.acknowledged[..] {
+            [] => "unchanged: there is nothing to acknowledge\n".to_owned(),
+            [number] => format!("acknowledged outage {number}\n"),
+            numbers => format!("acknowledged outages {}\n", format_list(numbers)),
+        },
+    )
 }
 
 impl From<&v1::ServiceOutage> for OutageRow {

@@ -15,7 +15,7 @@ use super::admin::AdminOptions;
 use super::evict::SCAN_TIMEOUT;
 use super::files::home_path_parser;
 use super::policy_effects::PolicyEffectsOutput;
-use super::print::{non_empty, print_notice};
+use super::print::{Code, Effect, non_empty, print_notice, print_risks};
 use super::{Failure, Output, timespan};
 
 #[derive(Debug, Subcommand)]
@@ -78,8 +78,6 @@ struct PolicyOutput {
 #[derive(Debug, Serialize)]
 struct PolicyChangeOutput {
     revision: u64,
-    dry_run: bool,
-    changed: bool,
     changes: Vec<ChangedRule>,
     warnings: Vec<String>,
     unconfirmed_nodes: Vec<u64>,
@@ -164,7 +162,6 @@ async fn change(
         applied_effects,
         replaced_revision,
     } = target.call_with_timeout(timeout, target.policies().apply_policy(request)).await?;
-    let changed = !dry_run && !changes.is_empty();
     let changes = changes.into_iter().map(|change| ChangedRule {
         tenant: change.tenant,
         key: non_empty(change.key),
@@ -173,8 +170,6 @@ async fn change(
     });
     let result = PolicyChangeOutput {
         revision,
-        dry_run,
-        changed,
         changes: changes.collect(),
         warnings,
         unconfirmed_nodes,
@@ -182,7 +177,9 @@ async fn change(
         applied_effects: applied_effects.map(PolicyEffectsOutput::from_wire),
         replaced_revision,
     };
-    output.print(&result, |result| result.text(is_removal))?;
+    output.print_change(Effect::new(!result.changes.is_empty(), dry_run), &result, |result| {
+        result.text(is_removal)
+    })?;
     if let Some(effects) = &result.effects {
         effects.evicted.warn_if_incomplete();
     }
@@ -192,13 +189,16 @@ async fn change(
 
 /// Call this after the result is printed, which may fill many screens.
 fn print_warnings(warnings: &[String], unconfirmed_nodes: &[u64], revision: u64) {
-    warnings.iter().for_each(|warning| print_notice(warning));
+    print_risks(warnings);
     if !unconfirmed_nodes.is_empty() {
-        let nodes = Vec::from_iter(unconfirmed_nodes.iter().map(u64::to_string)).join(", ");
-        print_notice(&format!(
-            "nodes that have not confirmed revision {revision}: {nodes}. They may follow an \
+        let nodes = super::members::node_names(unconfirmed_nodes);
+        print_notice(
+            Code::Incomplete,
+            &format!(
+                "nodes that have not confirmed revision {revision}: {nodes}. They may follow an \
              earlier policy, so caps can be exceeded. See `leasehold node list`"
-        ));
+            ),
+        );
     }
 }
 

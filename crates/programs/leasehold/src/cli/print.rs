@@ -7,8 +7,11 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::ValueEnum;
-
+use leasehold_help::script::{self, SCHEMA_VERSION};
+pub(super) use leasehold_help::script::{Code, Effect};
 use serde::Serialize;
+
+use super::members::with_names;
 
 /// How results are printed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -28,8 +31,13 @@ struct JsonEnvelope<'a, T> {
     content: &'a T,
 }
 
-/// The version of the JSON output. It rises when a field is removed or changes its meaning.
-const SCHEMA_VERSION: u32 = 1;
+#[derive(Serialize)]
+struct JsonChange<'a, T> {
+    #[serde(flatten)]
+    effect: Effect,
+    #[serde(flatten)]
+    content: &'a T,
+}
 
 impl Output {
     /// Prints `content`, either as JSON or as the text that the function `text` returns.
@@ -39,12 +47,22 @@ impl Output {
         text: impl FnOnce(&T) -> String,
     ) -> Result<(), Failure> {
         match self {
-            Output::Table => write_stdout(&text(content)),
+            Output::Table => write_stdout(&with_names(&text(content))),
             Output::Json => write_stdout(&(to_pretty_json(content)? + "\n")),
         }
     }
 
-    /// Like [`Output::print`], for a command that has written `file`, which may be standard output.
+    /// Like [`Output::print`], for each command that makes changes.
+    pub(super) fn print_change<T: Serialize>(
+        self,
+        effect: Effect,
+        content: &T,
+        text: impl FnOnce(&T) -> String,
+    ) -> Result<(), Failure> {
+        self.print(&JsonChange { effect, content }, |change| text(change.content))
+    }
+
+    /// Like [`Output::print_change`], for a command that has written `file`, which may be standard output.
     pub(super) fn print_beside<T: Serialize>(
         self,
         file: &Path,
@@ -52,9 +70,9 @@ impl Output {
         text: impl FnOnce(&T) -> String,
     ) -> Result<(), Failure> {
         if !leasehold_host::is_standard_output(file) {
-            return self.print(content, text);
+            return self.print_change(Effect::CHANGED, content, text);
         }
-        print_notice(text(content).trim_end());
+        print_notice(Code::Note, text(content).trim_end());
         Ok(())
     }
 
@@ -65,7 +83,7 @@ impl Output {
         text: impl FnOnce(&T) -> String,
     ) -> Result<(), Failure> {
         match self {
-            Output::Table => write_stdout(&(text(content) + "\n")),
+            Output::Table => write_stdout(&(with_names(&text(content)) + "\n")),
             Output::Json => {
                 let document = JsonEnvelope { schema: SCHEMA_VERSION, content };
                 let line = serde_json::to_string(&document).context("can't be written as JSON")?;
@@ -92,9 +110,13 @@ pub(super) fn write_stdout(text: &str) -> Result<(), Failure> {
 }
 
 /// Writes a message for the user to standard error, so that it does not mix with the result.
-pub(super) fn print_notice(message: &str) {
-    // If standard error is closed, the message can't be shown.
-    let _ = writeln!(io::stderr(), "leasehold: {message}");
+pub(super) fn print_notice(code: Code, message: &str) {
+    script::say(code, &with_names(message));
+}
+
+/// Prints what a node has said about the consequences of a change.
+pub(super) fn print_risks(warnings: &[String]) {
+    warnings.iter().for_each(|warning| print_notice(Code::Risk, warning));
 }
 
 /// Turns an empty string into `None` (`null` in JSON). Protobuf sends a missing string as empty.
@@ -123,6 +145,8 @@ pub enum Exit {
     /// For `serve`: the cluster has removed this node. If the node is started again, it ends with
     /// this code again.
     Expelled = 4,
+    /// For `failover what-if`: callers would suffer.
+    Unsafe = 5,
     /// The code that shells report for a program that SIGINT ended.
     Interrupted = 130,
 }
@@ -131,6 +155,7 @@ pub enum Exit {
 #[derive(Debug)]
 pub struct Failure {
     exit: Exit,
+    code: Code,
     /// `None` if the command has already printed what is wrong.
     error: Option<anyhow::Error>,
 }
@@ -138,28 +163,49 @@ pub struct Failure {
 impl Failure {
     #[must_use]
     pub fn usage(message: impl Into<String>) -> Self {
-        Self { exit: Exit::Usage, error: Some(anyhow::Error::msg(message.into())) }
+        Self {
+            exit: Exit::Usage,
+            code: Code::Usage,
+            error: Some(anyhow::Error::msg(message.into())),
+        }
     }
 
     #[must_use]
     pub fn unreachable(message: impl Into<String>) -> Self {
-        Self { exit: Exit::Unreachable, error: Some(anyhow::Error::msg(message.into())) }
+        Self {
+            exit: Exit::Unreachable,
+            code: Code::Unreachable,
+            error: Some(anyhow::Error::msg(message.into())),
+        }
     }
 
     #[must_use]
     pub fn failed(message: impl Into<String>) -> Self {
-        Self { exit: Exit::Failed, error: Some(anyhow::Error::msg(message.into())) }
+        Self {
+            exit: Exit::Failed,
+            code: Code::Failed,
+            error: Some(anyhow::Error::msg(message.into())),
+        }
     }
 
     #[must_use]
     pub fn expelled(reason: &impl std::fmt::Display) -> Self {
-        Self { exit: Exit::Expelled, error: Some(anyhow::Error::msg(reason.to_string())) }
+        Self {
+            exit: Exit::Expelled,
+            code: Code::Removed,
+            error: Some(anyhow::Error::msg(reason.to_string())),
+        }
     }
 
     /// For a command that has already printed what is wrong, for example as part of its result.
     #[must_use]
     pub fn silent(exit: Exit) -> Self {
-        Self { exit, error: None }
+        Self { exit, code: Code::Failed, error: None }
+    }
+
+    #[must_use]
+    pub fn with_code(self, code: Code) -> Self {
+        Self { code, ..self }
     }
 
     #[must_use]
@@ -167,10 +213,15 @@ impl Failure {
         self.exit
     }
 
+    #[must_use]
+    pub fn code(&self) -> Code {
+        self.code
+    }
+
     /// Prints the error in one line and returns the exit code.
     pub fn report(&self) -> ExitCode {
         if let Some(error) = &self.error {
-            print_notice(&format!("{error:#}"));
+            print_notice(self.code, &format!("{error:#}"));
         }
         self.exit.into()
     }
@@ -187,7 +238,7 @@ impl std::fmt::Display for Failure {
 
 impl From<anyhow::Error> for Failure {
     fn from(error: anyhow::Error) -> Self {
-        Self { exit: Exit::Failed, error: Some(error) }
+        Self { exit: Exit::Failed, code: Code::Failed, error: Some(error) }
     }
 }
 

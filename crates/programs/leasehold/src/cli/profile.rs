@@ -17,6 +17,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use super::Failure;
 use super::admin::CONNECTION_HEADING;
 use super::files::expand_home;
+use super::members::{LearnedAddresses, with_learned};
 
 /// Names the profile that a command uses.
 #[derive(Clone, Debug, Default, Args)]
@@ -49,6 +50,8 @@ pub(super) struct Profile {
     pub(super) engine_key: Option<PathBuf>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) plain_text: bool,
+    #[serde(skip)]
+    pub(super) learned: LearnedAddresses,
 }
 
 fn cluster_id<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<ClusterId>, D::Error> {
@@ -103,7 +106,14 @@ impl Profile {
         let mut available_names = Vec::new();
         for file in files.iter().filter(|file| file.exists()) {
             let mut profiles = read_profiles(file)?;
-            if let Some(profile) = profiles.remove(name) {
+            if let Some(mut profile) = profiles.remove(name) {
+                // Only a certificate shows that a learned address is still a node of this cluster.
+                if !profile.plain_text && !profile.admin.is_empty() {
+                    profile.learned = LearnedAddresses::load(name, &profile.admin);
+                }
+                if !profile.engines.is_empty() {
+                    profile.engines = with_learned(&profile.engines, &profile.learned.engines);
+                }
                 return Ok(profile);
             }
             available_names.extend(profiles.into_keys());
@@ -118,7 +128,7 @@ impl Profile {
     }
 }
 
-fn read_text(file: &Path) -> anyhow::Result<String> {
+pub(super) fn read_text(file: &Path) -> anyhow::Result<String> {
     let unreadable = || format!("{} can't be read", file.display());
     let bytes =
         leasehold_host::read_at_most(file, SETTINGS_FILE_BYTES_MAX).with_context(unreadable)?;

@@ -3,6 +3,7 @@
 //!
 //! The recovery flags (`--moved`, `--restored`, `--skip-entry`) are passed on to [`Node::start`].
 
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -10,16 +11,19 @@ use std::process::Command;
 
 use anyhow::Context;
 use clap::Args;
+use leasehold_display::format_some;
 use leasehold_host::LogQueue;
 use leasehold_server::config::{NodeConfig, Setting};
 use leasehold_server::{
-    Certificates, EntrySkip, Node, RunError, StartOptions, StatedOrigin, Telemetry,
+    Certificates, EntrySkip, Node, Observations, RunError, StartOptions, StatedOrigin, Telemetry,
     check_ownership, serve_as_removed, set_aside_removed_node,
 };
+use leasehold_types::names::ShortText;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::task::spawn_blocking;
 
 use super::log::start_log;
-use super::print::print_notice;
+use super::print::{Code, print_notice};
 use super::serve_dev::{DevelopmentOptions, DevelopmentSetup};
 use super::{Failure, Output};
 
@@ -99,10 +103,13 @@ fn prepare_node(file: &Path) -> anyhow::Result<NodeConfig> {
     let config = NodeConfig::load(file)?;
     check_ownership(&config.node.data_dir)?;
     let Some(folder) = set_aside_removed_node(&config.node.data_dir)? else { return Ok(config) };
-    print_notice(&format!(
-        "this node joins under a new id. The removed node's files are in {}",
-        folder.display()
-    ));
+    print_notice(
+        Code::Note,
+        &format!(
+            "this node joins under a new id. The removed node's files are in {}",
+            folder.display()
+        ),
+    );
     // The id came from the files that were moved.
     Ok(NodeConfig::load(file)?)
 }
@@ -141,7 +148,8 @@ async fn serve(
             .await
             .context("the node can't start")?,
     };
-    tokio::spawn(reload_on_sighup(hang_up, node.certificates()));
+    let file = options.config.clone().map(|file| (file, config.settings()));
+    tokio::spawn(reload_on_sighup(hang_up, node.certificates(), file, node.observations()));
     tracing::info!(version = env!("CARGO_PKG_VERSION"), "the node runs");
     match Box::pin(node.run(wait_for_shutdown_signal(stop))).await {
         Ok(()) => {}
@@ -215,9 +223,42 @@ async fn wait_for_shutdown_signal([mut terminate, mut interrupt]: [Signal; 2]) {
     tracing::info!("a signal stops the node");
 }
 
-async fn reload_on_sighup(mut hang_up: Signal, certificates: Certificates) {
+/// `file`: the node's configuration, and the settings that it had at the start.
+async fn reload_on_sighup(
+    mut hang_up: Signal,
+    certificates: Certificates,
+    file: Option<(PathBuf, Vec<Setting>)>,
+    observations: Observations,
+) {
     while hang_up.recv().await.is_some() {
         tracing::info!("a signal makes the node read its certificates again");
         certificates.reload().await;
+        let Some((file, in_force)) = file.clone() else { continue };
+        let pending =
+            spawn_blocking(move || pending_settings(&file, &in_force)).await.unwrap_or_default();
+        if let Some(pending) = &pending {
+            tracing::warn!("this node does not run as its configuration says: {pending}");
+        }
+        observations.update_setup(|setup| {
+            setup.pending_settings = pending.as_deref().map(ShortText::from_text_lossy)
+        });
     }
+}
+
+/// How the file differs from the settings in force. A member does not use `cluster.members`.
+fn pending_settings(file: &Path, in_force: &[Setting]) -> Option<String> {
+    let written = match NodeConfig::load(file) {
+        Ok(config) => config.settings(),
+        Err(error) => {
+            return Some(format!(
+                "it would not start again, because {:#}",
+                anyhow::Error::from(error)
+            ));
+        }
+    };
+    let added = written.iter().filter(|setting| !in_force.contains(setting));
+    let dropped = in_force.iter().filter(|setting| !written.contains(setting));
+    let keys = added.chain(dropped).map(|setting| format!("{}.{}", setting.section, setting.key));
+    let keys: BTreeSet<String> = keys.filter(|key| key != "cluster.members").collect();
+    (!keys.is_empty()).then(|| format!("restart it to use {}", format_some(keys)))
 }

@@ -17,10 +17,10 @@ use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::burst::{self, BurstUseRow};
-use super::failover::{DryRunOutput, OverrideOutput};
+use super::failover::OverrideOutput;
 use super::leaderless::LeaderCheck;
-use super::print::print_notice;
-use super::{AdminTarget, Failure, Output, status, timespan};
+use super::print::{Code, Effect, print_notice};
+use super::{AdminTarget, Failure, Output, preview, status, timespan};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SetCommand {
@@ -59,7 +59,7 @@ pub(super) struct PlaceOptions {
         conflicts_with_all = ["as_entitled", "limit", "ProductionOptions", "BackupOptions"]
     )]
     like: Option<String>,
-    /// Changes nothing, and shows which sites would use the units of which sets.
+    /// Changes nothing, and shows what the sites could grant afterwards.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -197,7 +197,7 @@ pub(super) async fn run(command: SetCommand, output: Output) -> Result<(), Failu
             leader_check.print(output, &sets, |sets| text(&sets.sets))
         }
         SetCommand::Show(options) => {
-            show(&options.connection.target().await?, &options.set, output).await
+            show(&options.connection.target().await?, &options.set, None, output).await
         }
         SetCommand::Place(options) => place(*options, output).await,
     }
@@ -207,7 +207,13 @@ async fn fetch_sets(target: &AdminTarget) -> Result<Vec<v1::LicenseSet>, Failure
     Ok(target.call(target.client().list_sets(v1::ListSetsRequest {})).await?.sets)
 }
 
-async fn show(target: &AdminTarget, name: &str, output: Output) -> Result<(), Failure> {
+/// `effect`: that of the change that has come before.
+async fn show(
+    target: &AdminTarget,
+    name: &str,
+    effect: Option<Effect>,
+    output: Output,
+) -> Result<(), Failure> {
     let leader_check = LeaderCheck::fetch(target).await?;
     let Some(set) = fetch_sets(target).await?.into_iter().find(|set| set.name == name) else {
         return Err(Failure::failed(format!(
@@ -217,7 +223,7 @@ async fn show(target: &AdminTarget, name: &str, output: Output) -> Result<(), Fa
     let pools = status::fetch(target).await?.pools.into_iter().filter(|pool| pool.set == name);
     let shown =
         SetShowOutput { set: set.into(), pools: pools.map(status::PoolStatusRow::from).collect() };
-    leader_check.print(output, &shown, |SetShowOutput { set, pools }| {
+    leader_check.print_after(output, effect, &shown, |SetShowOutput { set, pools }| {
         let placed =
             set.placed.as_ref().map_or("as its entitlement says".to_owned(), OverrideOutput::text);
         let sets = text(std::slice::from_ref(set));
@@ -239,17 +245,13 @@ async fn place(options: PlaceOptions, output: Output) -> Result<(), Failure> {
     } else {
         current_placement.unwrap_or_default()
     };
-    let placement = options.applied_to(base_placement.clone());
+    let placement = options.applied_to(base_placement);
     let replaces_placement = options.as_entitled || options.like.is_some();
     // The options change an empty placement only if at least one of them was given.
     let has_placement_option =
         options.applied_to(v1::Placement::default()) != v1::Placement::default();
     if !replaces_placement && !has_placement_option {
         return Err(Failure::usage("no option changes the set: see `leasehold set place --help`"));
-    }
-    if placement == base_placement && !replaces_placement && !options.dry_run {
-        // The set already has this placement. Send nothing, to keep the recorded reason and date.
-        return show(&target, &options.set, output).await;
     }
     let request = v1::PlaceSetRequest {
         set: options.set.clone(),
@@ -263,12 +265,12 @@ async fn place(options: PlaceOptions, output: Output) -> Result<(), Failure> {
     };
     let response = target.call(target.failover().place_set(request)).await?;
     for warning in response.warnings {
-        print_notice(&warning);
+        print_notice(Code::Risk, &warning);
     }
     if options.dry_run {
-        return output.print(&DryRunOutput::from_changes(response.changes), DryRunOutput::text);
+        return preview::print(response.preview, Some(response.changes), output);
     }
-    show(&target, &options.set, output).await
+    show(&target, &options.set, Some(Effect::of(!response.was_so)), output).await
 }
 
 impl PlaceOptions {

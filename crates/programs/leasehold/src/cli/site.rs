@@ -9,10 +9,9 @@ use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
-use super::failover::DryRunOutput;
-use super::print::print_notice;
+use super::print::{Code, Effect, print_notice};
 use super::what_if::warn_of_loss;
-use super::{AdminTarget, Failure, Output, status, timespan};
+use super::{AdminTarget, Failure, Output, preview, status, timespan};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SiteCommand {
@@ -36,7 +35,7 @@ pub(super) struct DrainOptions {
     /// Waits until no checkout runs at the site.
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
-    /// Changes nothing, and shows which sites would use the units of which sets.
+    /// Changes nothing, and shows what the sites could grant afterwards.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -66,7 +65,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) async fn run(command: SiteCommand, output: Output) -> Result<(), Failure> {
     // `text` is for people. `change` goes into the JSON output. Scripts match on it, so its values
     // must stay the same. In them, "lends" means "grants".
-    let (site, change, text) = match command {
+    let (site, was_so, change, text) = match command {
         SiteCommand::Drain(options) => {
             let DrainOptions { site, reason, for_ms, wait, dry_run, connection } = options;
             let target = connection.target().await?;
@@ -78,8 +77,7 @@ pub(super) async fn run(command: SiteCommand, output: Output) -> Result<(), Fail
             let request = v1::DrainSiteRequest { site: site.clone(), for_ms, reason, dry_run };
             let response = target.call(target.failover().drain_site(request)).await?;
             if dry_run {
-                return output
-                    .print(&DryRunOutput::from_changes(response.changes), DryRunOutput::text);
+                return preview::print(response.preview, Some(response.changes), output);
             }
             if wait {
                 wait_until_empty(&target, &site).await?;
@@ -87,9 +85,9 @@ pub(super) async fn run(command: SiteCommand, output: Output) -> Result<(), Fail
             let unchanged = "unchanged: it is drained already";
             let was_unchanged = response.was_so;
             if was_unchanged {
-                (site, unchanged, unchanged)
+                (site, true, unchanged, unchanged)
             } else {
-                (site, "lends nothing new", "grants nothing new")
+                (site, false, "lends nothing new", "grants nothing new")
             }
         }
         SiteCommand::Resume(ResumeOptions { site, reason, connection }) => {
@@ -98,13 +96,13 @@ pub(super) async fn run(command: SiteCommand, output: Output) -> Result<(), Fail
             let was_unchanged = target.call(target.failover().resume_site(request)).await?.was_so;
             let unchanged = "unchanged: it is not drained";
             if was_unchanged {
-                (site, unchanged, unchanged)
+                (site, true, unchanged, unchanged)
             } else {
-                (site, "lends again", "grants units again")
+                (site, false, "lends again", "grants units again")
             }
         }
     };
-    output.print(&SiteChangeOutput { site, change }, |changed| {
+    output.print_change(Effect::of(!was_so), &SiteChangeOutput { site, change }, |changed| {
         format!("site {} {text}\n", changed.site)
     })
 }
@@ -122,7 +120,7 @@ async fn wait_until_empty(target: &AdminTarget, site: &str) -> Result<(), Failur
             return Ok(());
         }
         if last_printed.replace(running) != Some(running) {
-            print_notice(&format!("{running} checkouts run at site {site}"));
+            print_notice(Code::Note, &format!("{running} checkouts run at site {site}"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -8,6 +8,8 @@ use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
+use super::preview::PreviewOutput;
+use super::print::Effect;
 use super::{Failure, Output};
 
 #[derive(Debug, Args)]
@@ -37,7 +39,8 @@ pub(super) struct TwoSitesOptions {
 
 #[derive(Debug, Serialize)]
 struct TwoSitesOutput {
-    changed: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    preview: Option<PreviewOutput>,
     /// For each set that is granted without a quorum: its home site.
     homes: BTreeMap<String, String>,
 }
@@ -58,7 +61,7 @@ pub(super) async fn run(options: TwoSitesOptions, output: Output) -> Result<(), 
         v1::SetTwoSitesRequest { production_site, disks_never_cloned, force, reason, dry_run };
     let response = target.call(target.failover().set_two_sites(request)).await?;
     let result = TwoSitesOutput {
-        changed: !response.was_so && !dry_run,
+        preview: response.preview.map(PreviewOutput::from),
         homes: response.homes.into_iter().collect(),
     };
     let verdict = match (dry_run, decline) {
@@ -70,13 +73,14 @@ pub(super) async fn run(options: TwoSitesOptions, output: Output) -> Result<(), 
             "each site now grants its sets without a quorum, and so it will with later sets"
         }
     };
-    output.print(&result, |result| {
+    output.print_change(Effect::new(!response.was_so, dry_run), &result, |result| {
+        let preview = result.preview.as_ref().map_or_default(PreviewOutput::text);
         let mut homes = new_table(&["SET", "HOME"], &[]);
         homes.add_rows(result.homes.iter().map(<[&String; 2]>::from));
         if result.homes.is_empty() {
-            format!("{verdict}\n")
+            format!("{preview}{verdict}\n")
         } else {
-            format!("{}\n{verdict}\n", render_table(&homes))
+            format!("{preview}{}\n{verdict}\n", render_table(&homes))
         }
     })
 }

@@ -21,7 +21,7 @@ use serde::Serialize;
 use super::admin::AdminOptions;
 use super::burst::{self, BurstUseRow};
 use super::leaderless::LeaderCheck;
-use super::print::{print_notice, write_stdout};
+use super::print::{Code, Effect, print_notice, write_stdout};
 use super::timespan::{self, TimeArgument};
 use super::usage_months::{self, MonthsOptions};
 use super::{Failure, Output};
@@ -162,7 +162,7 @@ async fn show_totals(options: TotalsOptions, output: Output) -> Result<(), Failu
     if options.csv {
         // CSV has no place for this warning, so it goes to standard error.
         if !totals.silent_nodes.is_empty() {
-            print_notice(&totals.silent_nodes_text());
+            print_notice(Code::Incomplete, &totals.silent_nodes_text());
         }
         write_stdout(&totals.csv())?;
         return leader_check.require_leader();
@@ -198,7 +198,10 @@ pub(super) fn days_request(
     let to = days(to)?.map(|(_, last)| last);
     // Not an error: a script that asks for this month until yesterday gets here on the first day.
     if let Some((from, to)) = from.zip(to).filter(|(from, to)| from > to) {
-        print_notice(&format!("no day is selected, because --to ({to}) is before --from ({from})"));
+        print_notice(
+            Code::Note,
+            &format!("no day is selected, because --to ({to}) is before --from ({from})"),
+        );
     }
     let [from, to] = [from, to].map(|day| day.map(|day| day.to_string()).unwrap_or_default());
     Ok(v1::UsageByDayRequest { from, to })
@@ -227,10 +230,12 @@ async fn salvage(options: SalvageOptions, output: Output) -> Result<(), Failure>
     // The batches come second, because only the journal shows whether this is the right cluster.
     let spool = ReportSpool::in_data_directory(&directory);
     let mut damaged = Vec::new();
+    let mut changed = response.segments_folded > 0;
     for number in spool.list().map_err(anyhow::Error::from)? {
         if let Some(batch) = spool.read(number).map_err(anyhow::Error::from)? {
             let request = v1::SalvageUsageRequest { journal: batch.into() };
-            target.call(target.usage().salvage_usage(request)).await?;
+            changed |=
+                target.call(target.usage().salvage_usage(request)).await?.segments_folded > 0;
         } else {
             damaged.push(spool.path(number).display().to_string());
         }
@@ -246,7 +251,7 @@ async fn salvage(options: SalvageOptions, output: Output) -> Result<(), Failure>
         segments_aggregated: response.segments_folded,
         segments_refused: response.segments_refused,
     };
-    output.print(&salvaged, SalvageOutput::text)
+    output.print_change(Effect::of(changed), &salvaged, SalvageOutput::text)
 }
 
 impl UsageTotalsOutput {
@@ -286,7 +291,8 @@ impl UsageTotalsOutput {
     }
 
     fn silent_nodes_text(&self) -> String {
-        let nodes: Vec<String> = self.silent_nodes.iter().map(u64::to_string).collect();
+        let nodes: Vec<String> =
+            self.silent_nodes.iter().copied().map(super::members::node_name).collect();
         format!(
             "waiting usage of these nodes is missing, because they did not answer: {}",
             nodes.join(", ")

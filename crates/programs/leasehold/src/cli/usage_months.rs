@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::leaderless::LeaderCheck;
-use super::print::{print_notice, write_stdout};
+use super::print::{Code, print_notice, write_stdout};
 use super::usage::{DayLimit, days_request, parse_day_limit};
 use super::usage_sets::{self, SetUsageRow};
 use super::{Failure, Output, burst, timespan};
@@ -101,7 +101,7 @@ pub(super) async fn run(options: MonthsOptions, output: Output) -> Result<(), Fa
         ));
     }
     if csv {
-        months.warnings.iter().for_each(|warning| print_notice(warning));
+        months.warnings.iter().for_each(|warning| print_notice(Code::Incomplete, warning));
         write_stdout(&if by_set {
             usage_sets::csv(&months.sets)
         } else {

@@ -1,18 +1,22 @@
-//! `leasehold failover what-if`: shows what would be left without a site or a node. The commands
-//! `site` and `node` print the same warnings before they take one out of service.
+//! `leasehold failover what-if`: says whether a site or a node can stop, and what would be left. `site drain` prints
+//! the same warnings.
 
-use std::time::Duration;
+use std::cmp::Reverse;
+use std::time::{Duration, Instant};
 
 use clap::Args;
-use leasehold_display::format_duration;
+use leasehold_display::{format_count, format_duration};
+use leasehold_health::{Grade, stop_verdict};
 use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::leaderless::LeaderCheck;
+use super::members::with_names;
 use super::node::NodeArgument;
-use super::print::print_notice;
-use super::{AdminTarget, Failure, Output};
+use super::print::{Code, print_notice, print_risks};
+use super::status::VerdictOutput;
+use super::{AdminTarget, Exit, Failure, Output, timespan};
 
 #[derive(Debug, Args)]
 pub(super) struct WhatIfOptions {
@@ -22,33 +26,69 @@ pub(super) struct WhatIfOptions {
     /// Shows what would be left without this node, not without a site.
     #[arg(long, value_name = "NODE", conflicts_with = "site")]
     node: Option<NodeArgument>,
+    /// Waits up to this long, such as 10m, until the stop is safe.
+    #[arg(long, value_name = "TIME", value_parser = timespan::parse)]
+    wait: Option<u64>,
     #[command(flatten)]
     connection: AdminOptions,
 }
 
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Of more features, those that would lack the most are shown.
+const MAX_FEATURES: usize = 10;
+
 pub(super) async fn show(options: WhatIfOptions, output: Output) -> Result<(), Failure> {
-    let WhatIfOptions { site, node, connection } = options;
-    let target = connection.target().await?;
-    let leader_check = LeaderCheck::fetch(&target).await?;
-    let node_id = match node {
-        Some(node) => node.resolve_id(&target).await?,
+    let target = options.connection.target().await?;
+    let deadline = Instant::now() + Duration::from_millis(options.wait.unwrap_or(0));
+    let mut last_obstacle = String::new();
+    let result = loop {
+        let result = ask(&target, &options).await;
+        let obstacle = match &result {
+            Ok(answer) if answer.verdict.grade == Grade::Bad => answer.verdict.text.clone(),
+            Err(failure) if failure.exit() == Exit::Unreachable => failure.to_string(),
+            Ok(_) | Err(_) => break result,
+        };
+        if Instant::now() >= deadline {
+            break result;
+        }
+        if obstacle != last_obstacle {
+            print_notice(Code::Note, &format!("waiting: {obstacle}"));
+            last_obstacle = obstacle;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    let answer = match result {
+        Ok(answer) => answer,
+        Err(failure) => {
+            // This names the voters that are missing.
+            LeaderCheck::fetch(&target).await?;
+            return Err(failure);
+        }
+    };
+    LeaderCheck::default().print(output, &answer, WhatIfOutput::text)?;
+    if answer.verdict.grade == Grade::Bad { Err(Failure::silent(Exit::Unsafe)) } else { Ok(()) }
+}
+
+async fn ask(target: &AdminTarget, options: &WhatIfOptions) -> Result<WhatIfOutput, Failure> {
+    let node_id = match &options.node {
+        Some(node) => node.resolve_id(target).await?,
         None => 0,
     };
-    // The request names a site or a node, and leaves the other empty or 0. An unspecified
-    // `departure` simulates an ordinary failure, and not a removal or a fence.
-    let request = v1::WhatIfRequest {
-        site: site.unwrap_or_default(),
-        node_id,
-        departure: v1::Departure::Unspecified.into(),
-    };
+    let site = options.site.clone().unwrap_or_default();
+    let request = v1::WhatIfRequest { site, node_id, ..v1::WhatIfRequest::default() };
     let response = target.call(target.failover().what_if(request.clone())).await?;
-    leader_check.print(output, &WhatIfOutput::from_response(request, response), WhatIfOutput::text)
+    Ok(WhatIfOutput::from_response(request, response))
 }
 
 /// What would remain if a site or a node stopped. `backup_in_ms` and `frozen_for_ms` are measured
 /// from that moment.
 #[derive(Debug, Serialize)]
 pub(super) struct WhatIfOutput {
+    verdict: VerdictOutput,
+    /// The features that no node could grant.
+    lost_features: Vec<String>,
+    /// Other nodes that are being stopped. They count as lost.
+    stopping_nodes: Vec<u64>,
     /// `null` if one node would stop.
     site: Option<String>,
     /// `null` if a whole site would stop.
@@ -99,20 +139,26 @@ pub(super) async fn warn_of_loss(target: &AdminTarget, request: v1::WhatIfReques
         tokio::time::timeout(LOSS_WARNING_TIMEOUT, target.failover().what_if(request.clone()))
             .await;
     if let Ok(Ok(response)) = result {
-        WhatIfOutput::from_response(request, response.into_inner())
-            .all_warnings()
-            .iter()
-            .for_each(|warning| print_notice(warning));
+        print_risks(&WhatIfOutput::from_response(request, response.into_inner()).all_warnings());
     }
 }
 
 impl WhatIfOutput {
     pub(super) fn from_response(request: v1::WhatIfRequest, response: v1::WhatIfResponse) -> Self {
+        let stopped = match request.node_id {
+            0 => format!("site {}", request.site),
+            node => format!("node {node}"),
+        };
+        let mut verdict = VerdictOutput::from(stop_verdict(&stopped, &response));
+        verdict.text = with_names(&verdict.text);
         let features = response.losses.into_iter().map(|loss| {
             let v1::Loss { feature, running, free, backup, frozen, uncovered, withheld } = loss;
             FeatureLossRow { feature, running, free, backup, frozen, uncovered, withheld }
         });
         Self {
+            verdict,
+            lost_features: response.lost_features,
+            stopping_nodes: response.stopping_nodes,
             site: Some(request.site).filter(|site| !site.is_empty()),
             node: Some(request.node_id).filter(|node| *node > 0),
             warnings: response.warnings,
@@ -127,11 +173,21 @@ impl WhatIfOutput {
         }
     }
 
-    /// Returns the warnings, and then one sentence for each feature.
+    /// Returns the verdict, the warnings, and then one sentence for each feature.
     pub(super) fn text(&self) -> String {
-        let features = self.relevant_losses().map(|loss| self.describe_loss(loss));
-        let rows = self.warnings.iter().cloned().chain(features);
-        let mut text: String = rows.map(|row| row + "\n").collect();
+        let mut losses = Vec::from_iter(self.relevant_losses());
+        losses.sort_by_key(|loss| Reverse((loss.uncovered, loss.running)));
+        let omitted = losses.split_off(losses.len().min(MAX_FEATURES));
+        let more = omitted.first().map(|worst| {
+            let covered = if worst.uncovered == 0 { ", all covered" } else { "" };
+            format!(
+                "Omitted: {}{covered}. `--output json` has all.",
+                format_count(omitted.len() as u64, "feature")
+            )
+        });
+        let features = losses.into_iter().map(|loss| self.describe_loss(loss));
+        let rows = self.warnings.iter().cloned().chain(features).chain(more);
+        let mut text = self.verdict.line() + &rows.map(|row| row + "\n").collect::<String>();
         if !self.complete {
             text.push_str("some nodes have not reported their use yet: ask again in a second\n");
         }
@@ -141,7 +197,7 @@ impl WhatIfOutput {
     /// Returns the node's warnings, and one more for each feature that would lack units.
     pub(super) fn all_warnings(&self) -> Vec<String> {
         let uncovered = self.relevant_losses().filter(|loss| loss.uncovered > 0);
-        let uncovered = uncovered.map(|loss| self.describe_loss(loss));
+        let uncovered = uncovered.take(MAX_FEATURES).map(|loss| self.describe_loss(loss));
         self.warnings.iter().cloned().chain(uncovered).collect()
     }
 

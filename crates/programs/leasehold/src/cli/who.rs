@@ -17,7 +17,7 @@ use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::fanout::warn_of_silent_nodes;
-use super::print::{hex, non_empty, print_notice};
+use super::print::{Code, hex, non_empty, print_notice};
 use super::{Failure, Output, timespan};
 
 #[derive(Debug, Args)]
@@ -153,7 +153,7 @@ pub(super) async fn run(options: &WhoOptions, output: Output) -> Result<(), Fail
     holders.tenants = holders.tenants.filter(|_| with_tenant_sums);
     warn_of_silent_nodes(&holders.silent_nodes, "what they grant is");
     if holders.may_lack_calls {
-        print_notice(UNLISTED_CALLS_NOTE);
+        print_notice(Code::Incomplete, UNLISTED_CALLS_NOTE);
     }
     output.print(&holders, |holders| match by {
         HolderGrouping::Client => holders.clients_text(u64::from(*skip)),
@@ -220,13 +220,13 @@ const ENGINE_COLUMNS: [&str; 8] =
 impl HoldersOutput {
     fn clients_text(&self, skipped: u64) -> String {
         let rows = self.holders.iter().map(|row| (row.client_cells(), row.tenant.as_deref()));
-        let table = new_tenant_table(CLIENT_COLUMNS, &["NODE", "UNITS", "CHECKOUTS"], rows);
+        let table = new_tenant_table(CLIENT_COLUMNS, &["UNITS", "CHECKOUTS"], rows);
         self.page_text(&render_table(&table), skipped)
     }
 
     fn engines_text(&self, skipped: u64) -> String {
         let rows = self.holders.iter().map(|row| (row.engine_cells(), row.tenant.as_deref()));
-        let table = new_tenant_table(ENGINE_COLUMNS, &["NODE", "UNITS", "OLDEST CALL"], rows);
+        let table = new_tenant_table(ENGINE_COLUMNS, &["UNITS", "OLDEST CALL"], rows);
         self.page_text(&render_table(&table), skipped)
     }
 
@@ -284,7 +284,7 @@ impl HolderRow {
             or_dash(self.sdk_version.clone()),
             or_dash(self.short_instance.clone()),
             self.feature.clone(),
-            self.node.to_string(),
+            super::members::node_name(self.node),
             self.units.to_string(),
             or_dash(self.oldest_call_age_s.map(format_seconds)),
         ]
@@ -295,7 +295,7 @@ impl HolderRow {
             self.client.clone().unwrap_or_else(|| "unknown".to_owned()),
             self.feature.clone(),
             self.site.clone(),
-            self.node.to_string(),
+            super::members::node_name(self.node),
             self.units.to_string(),
             self.checkouts.to_string(),
             self.since.clone().unwrap_or_else(|| "-".to_owned()),

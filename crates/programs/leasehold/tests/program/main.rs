@@ -5,6 +5,7 @@
 mod development;
 mod licensed_command;
 mod policy;
+mod setup;
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;

@@ -36,6 +36,7 @@ use leasehold_node::certificates::Certificates;
 use leasehold_node::config::{NodeConfig, VendorKeyError};
 use leasehold_node::dependencies::Dependency;
 use leasehold_node::member::Member;
+use leasehold_node::observations::Observations;
 use leasehold_node::peers::Dialer;
 use leasehold_storage::{DataDirectory, OpenError};
 use leasehold_transport::{BindError, TlsError};
@@ -184,6 +185,7 @@ impl Node {
             telemetry: telemetry.clone(),
             readiness: readiness.clone(),
             requires_certificate: config.http.requires_client_certificate(),
+            observations: Some(member.context.observations.clone()),
         };
         let (health, health_service) = health_reporter();
         // The gRPC health must say "not serving" before the listeners accept the first probe.
@@ -226,6 +228,12 @@ impl Node {
     #[must_use]
     pub fn config(&self) -> &NodeConfig {
         &self.config
+    }
+
+    /// What the node tells the leader about itself.
+    #[must_use]
+    pub fn observations(&self) -> Observations {
+        self.member.context.observations.clone()
     }
 
     /// The certificates in use.

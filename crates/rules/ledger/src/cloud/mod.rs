@@ -50,6 +50,7 @@ use reports::ReportingState;
 use serde::{Deserialize, Serialize};
 
 use crate::Ledger;
+use crate::Level;
 use crate::event::EventKind;
 use crate::id::{Secret, ShortText, Url};
 use crate::record::level::is_default;
@@ -86,7 +87,7 @@ pub struct VendorState {
     replaced_after_seq: u64,
 }
 
-const URL_TRIAL_LEVEL: crate::Level = crate::Level(6);
+const URL_TRIAL_LEVEL: Level = Level(6);
 
 /// The cluster's registration at the vendor. Its *identity* is the key that signs its reports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -103,9 +104,20 @@ pub struct Enrollment {
     code: Option<ActivationCode>,
     /// The vendor has reported that another cluster has taken the place of this one.
     is_retired: bool,
+    /// Shows that an operator repeats this enrollment, after the code itself is gone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    code_digest: Option<[u8; 32]>,
 }
 
+const CODE_DIGEST_LEVEL: Level = Level(6);
+
 impl Enrollment {
+    /// Whether the vendor has accepted `code` for this enrollment, which is still in force.
+    #[must_use]
+    pub fn has_used(&self, code: &ActivationCode) -> bool {
+        self.code_digest == Some(code.digest()) && !self.is_pending() && !self.is_retired
+    }
+
     #[must_use]
     pub fn urls(&self) -> &[Url] {
         &self.urls
@@ -322,6 +334,7 @@ impl Ledger {
             next_identity: None,
             code: Some(code),
             is_retired: false,
+            code_digest: (self.level >= CODE_DIGEST_LEVEL).then(|| code.digest()),
         };
         // If the vendor refuses the new code, the previous enrollment is in force again. So store
         // it, unless the vendor never accepted its code either (a typo, for example).

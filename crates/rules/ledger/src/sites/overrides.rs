@@ -6,6 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::placement::EXPLICIT_PLACEMENT_LEVEL;
 use crate::cloud::DAY_MS;
 use crate::event::{EventKind, OperatorOverride};
 use crate::id::{NodeId, SetName, SiteName};
@@ -59,12 +60,10 @@ impl Ledger {
         drains.chain(sets).chain(fenced).collect()
     }
 
-    /// The sets that have a placement by operators. These are overrides, too, but they may be meant
-    /// to last, so no alert fires for them. A placement is left out if its only setting is manual
-    /// activation, because [`Ledger::overrides`] already lists that. So is a set with an unlimited
-    /// autonomy, which is the recommended layout for two sites, and a burst set with a limit.
-    #[must_use]
-    pub fn placed_sets(&self) -> Vec<(OverrideTarget, &OperatorOverride)> {
+    /// The sets whose placement gets a daily reminder, below [`EXPLICIT_PLACEMENT_LEVEL`]. A placement is left out
+    /// if its only setting is manual activation, because [`Ledger::overrides`] already lists that. So is a set with
+    /// an unlimited autonomy, and a burst set with a limit.
+    fn placed_sets(&self) -> Vec<(OverrideTarget, &OperatorOverride)> {
         let mut placed = Vec::new();
         for (name, _) in self.sets.iter().filter(|(_, set)| !set.is_unlimited() && !set.is_burst())
         {
@@ -82,11 +81,9 @@ impl Ledger {
     /// begins.
     pub(crate) fn record_override_reminders(&mut self) {
         let now_ms = self.events.wall_ms;
-        let placed = if self.replays(OldRule::NoPlacementReminders) {
-            Vec::new()
-        } else {
-            self.placed_sets()
-        };
+        let reminds_of_placements =
+            !self.replays(OldRule::NoPlacementReminders) && self.level < EXPLICIT_PLACEMENT_LEVEL;
+        let placed = if reminds_of_placements { self.placed_sets() } else { Vec::new() };
         let mut reminders = Vec::new();
         for (target, operator_override) in self.overrides().into_iter().chain(placed) {
             // Overrides from before the cluster's first heartbeat have no time, so their age is not

@@ -181,7 +181,8 @@ fn full_report() -> GrantorReport {
         timings_change: 5,
         running: 6,
         denied: by_feature(7),
-        // The released bytes lack these four fields.
+        // The released bytes lack these five fields.
+        setup: None,
         disk_wait_ms: 0,
         is_record_outlived: false,
         held_back: [].into(),

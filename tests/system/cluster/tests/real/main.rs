@@ -53,6 +53,7 @@ mod paging;
 mod partitions;
 mod paused_node;
 mod planned_stops;
+mod playbooks;
 mod private_files;
 mod prometheus;
 mod recovery;

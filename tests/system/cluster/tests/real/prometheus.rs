@@ -17,9 +17,7 @@ use leasehold_local_cluster::ports::free_address;
 use serde_json::Value;
 
 pub(crate) const NODES: [u64; 3] = [1, 2, 3];
-/// The nodes' addresses in `deploy/prometheus/prometheus.yml`.
-const EXAMPLE_ADDRESSES: [&str; 3] =
-    ["east-1.example:7403", "west-1.example:7403", "central-1.example:7403"];
+const SITES: [&str; 3] = ["east", "west", "central"];
 const ENTITLED: [(&str, u64); 2] = [("asr.tier1", 100), ("tts.chris", 100)];
 /// The scrapes, one a second, during which all nodes are healthy. Alerts need fewer to fire.
 const HEALTHY_SCRAPES: u64 = 8;
@@ -120,14 +118,19 @@ pub(crate) fn read_shipped(name: &str) -> String {
 
 /// `prometheus.yml` with the addresses of this test.
 pub(crate) fn shipped_config(cluster: &mut Cluster, alertmanager: SocketAddr) -> String {
-    let mut config = replace_checked(
+    let config = replace_checked(
         read_shipped("prometheus.yml"),
         "localhost:9093",
         &alertmanager.to_string(),
     );
-    for (id, example) in NODES.into_iter().zip(EXAMPLE_ADDRESSES) {
-        config = replace_checked(config, example, &cluster.layout(id).ports.http.to_string());
-    }
+    let targets = NODES.into_iter().zip(SITES).map(|(id, site)| {
+        format!(
+            "- {{ targets: [\"{}\"], labels: {{ site: {site} }} }}\n",
+            cluster.layout(id).ports.http
+        )
+    });
+    let targets: String = targets.collect();
+    std::fs::write(cluster.path("targets.yml"), targets).unwrap();
     replace_checked(config, "certs/prometheus", "certs/admin")
 }
 

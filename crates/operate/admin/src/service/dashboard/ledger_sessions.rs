@@ -162,16 +162,20 @@ impl LedgerSessions {
         })
     }
 
-    pub(super) async fn revoke(&self, number: u64) -> Result<(), Status> {
+    /// Returns `false` if the link or session has ended already.
+    pub(super) async fn revoke(&self, number: u64) -> Result<bool, Status> {
         let caught_up = self.catch_up(|ledger| ledger.last_sign_in_number() >= number).await;
         if self.read(|ledger| ledger.sign_in(number).is_none()) {
+            if self.read(|ledger| (1..=ledger.last_sign_in_number()).contains(&number)) {
+                return Ok(false);
+            }
             let doubt = if caught_up.is_ok() { "" } else { ", but it can't reach a leader" };
             let message = format!("this node knows no link or session {number}{doubt}");
             return Err(Status::not_found(message));
         }
         self.commit(SignInCommand::Revoke { number }).await?;
         self.wait_until(|ledger| ledger.sign_in(number).is_none()).await;
-        Ok(())
+        Ok(true)
     }
 
     pub(super) fn list(&self) -> Vec<v1::DashboardSession> {

@@ -86,10 +86,23 @@ impl Dashboard for DashboardService {
         request: Request<v1::CreateInvitationRequest>,
     ) -> Result<Response<v1::CreateInvitationResponse>, Status> {
         let location = self.location()?;
-        let v1::CreateInvitationRequest { name, role, lifetime_ms, reason } = request.get_ref();
+        let v1::CreateInvitationRequest { name, role, lifetime_ms, reason, if_missing } =
+            request.get_ref();
         let order = parse_order(&request, reason)?;
         if !INVITATION_LIFETIMES_MS.contains(lifetime_ms) {
             return Err(Status::invalid_argument("the lifetime must be from 1 s to 400 days"));
+        }
+        let is_same = |entry: &v1::DashboardSession| {
+            entry.who == name.trim() && entry.role == *role && !entry.invited_by.is_empty()
+        };
+        if let Some(earlier) = self.list().find(is_same).filter(|_| *if_missing) {
+            let (number, lifetime_ms) = (earlier.number, earlier.ends_in_ms);
+            return Ok(Response::new(v1::CreateInvitationResponse {
+                link: None,
+                number,
+                lifetime_ms,
+                was_so: true,
+            }));
         }
         let (own, secret) = self.personal_link(peer_info(&request)?)?;
         let inviter = Inviter {
@@ -112,7 +125,7 @@ impl Dashboard for DashboardService {
             is_shared: true,
             ..location
         });
-        Ok(Response::new(v1::CreateInvitationResponse { link, number, lifetime_ms }))
+        Ok(Response::new(v1::CreateInvitationResponse { link, number, lifetime_ms, was_so: false }))
     }
 
     async fn list_sessions(
@@ -150,10 +163,9 @@ impl Dashboard for DashboardService {
         let v1::EndSessionRequest { number, reason } = request.get_ref();
         // This only validates the reason, which the access layer writes to the audit trail.
         parse_order(&request, reason)?;
-        if !self.sessions.end_local(*number) {
-            self.shared_sessions.revoke(*number).await?;
-        }
-        Ok(Response::new(v1::EndSessionResponse {}))
+        let has_ended =
+            self.sessions.end_local(*number) || self.shared_sessions.revoke(*number).await?;
+        Ok(Response::new(v1::EndSessionResponse { was_so: !has_ended }))
     }
 }
 

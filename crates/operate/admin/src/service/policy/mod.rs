@@ -193,8 +193,7 @@ impl PolicyService {
             let before = Arc::clone(ledger.policy());
             let revision = before.revision();
             let command = Command::Tenants(TenantCommand::SetPolicy { after: revision, policy });
-            let (changed, _) =
-                preview::dry_run(&ledger, &command).map_err(policy_refusal_status)?;
+            let changed = preview::dry_run(&ledger, &command).map_err(policy_refusal_status)?;
 
             let changes = render::differences(&before.to_policy(), &changed.policy().to_policy());
             if let Some(expected) = expected

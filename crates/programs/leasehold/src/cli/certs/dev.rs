@@ -16,7 +16,7 @@ use leasehold_types::names::NodeId;
 use serde::Serialize;
 
 use super::parse_client;
-use crate::cli::print::print_notice;
+use crate::cli::print::{Code, Effect, print_notice};
 use crate::cli::{Failure, Output};
 
 #[derive(Debug, Args)]
@@ -76,7 +76,7 @@ pub(super) fn run(options: &DevOptions, output: Output) -> Result<(), Failure> {
     };
     write(&options.out, &certificates).map_err(anyhow::Error::from)?;
     let written = CertsOutput { directory: options.out.display().to_string(), names };
-    output.print(&written, |written| {
+    output.print_change(Effect::CHANGED, &written, |written| {
         format!(
             "{}: {} (each {}NAME.pem and NAME-key.pem), good for {} days, not for production\n",
             written.directory,
@@ -91,9 +91,10 @@ pub(super) fn run(options: &DevOptions, output: Output) -> Result<(), Failure> {
 fn warn_of_duplicate_ids(nodes: &[(NodeId, String)]) {
     for (index, (id, name)) in nodes.iter().enumerate() {
         if let Some((_, first)) = nodes[..index].iter().find(|(other, _)| other == id) {
-            print_notice(&format!(
-                "{first} and {name} both have the id {id}: give each node its own"
-            ));
+            print_notice(
+                Code::Configuration,
+                &format!("{first} and {name} both have the id {id}: give each node its own"),
+            );
         }
     }
 }

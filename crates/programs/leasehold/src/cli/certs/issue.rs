@@ -1,6 +1,7 @@
 //! `leasehold certs issue`: a certificate for a person or an engine, and the profile with which the
 //! command line finds it and the nodes.
 
+use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 use std::path::{Path, PathBuf};
 
@@ -11,13 +12,14 @@ use leasehold_authority::{
     tls_files_of,
 };
 use leasehold_server::config::{DEFAULT_ADMIN_PORT, DEFAULT_ENGINES_PORT};
-use leasehold_transport::{Callers, Identity, Role, TlsFiles, parse_certificates};
+use leasehold_transport::{Callers, Credentials, Identity, Role, TlsFiles, parse_certificates};
 use leasehold_types::file_text::parse_output_path;
 use leasehold_types::names::Address;
 use serde::Serialize;
 
 use super::{create_private_folder, parse_client};
 use crate::cli::files::replace_file;
+use crate::cli::print::Effect;
 use crate::cli::profile::{PROFILES_FILE, Profile, text_with_profile, user_folder};
 use crate::cli::{Failure, Output};
 
@@ -43,44 +45,41 @@ pub(in crate::cli) struct IssueOptions {
     /// it, and is kept as NAME.pem.ID.
     #[arg(long)]
     replace: bool,
-    /// Does nothing if --out has this certificate already.
-    #[arg(long, requires = "out", conflicts_with = "replace")]
-    if_missing: bool,
 }
 
 #[derive(Debug, Args)]
-pub(super) struct ProfileOptions {
+pub(in crate::cli) struct ProfileOptions {
     /// The hosts of the nodes, without ports. With them, the command writes a profile, and `certs secret`
     /// also makes you an administrator.
     #[arg(long, value_name = "HOST,..", value_delimiter = ',', value_parser = parse_host)]
-    host: Vec<String>,
+    pub(in crate::cli) host: Vec<String>,
     /// The name of the profile.
     #[arg(long, value_name = "NAME", default_value = "production", value_parser = parse_profile_name)]
-    profile: String,
+    pub(in crate::cli) profile: String,
 }
 
-pub(super) const PERSON_DAYS: u32 = 365;
+pub(in crate::cli) const PERSON_DAYS: u32 = 365;
 const MAX_NAME_BYTES: usize = 64;
 
-pub(super) struct CertificateRequest<'a> {
-    pub(super) role: Role,
-    pub(super) name: &'a str,
-    pub(super) days: u32,
+pub(in crate::cli) struct CertificateRequest<'a> {
+    pub(in crate::cli) role: Role,
+    pub(in crate::cli) name: &'a str,
+    pub(in crate::cli) days: u32,
     /// `None`: the folder with this user's profiles.
-    pub(super) out: Option<&'a Path>,
-    pub(super) profile: &'a ProfileOptions,
-    pub(super) may_replace: bool,
+    pub(in crate::cli) out: Option<&'a Path>,
+    pub(in crate::cli) profile: &'a ProfileOptions,
+    pub(in crate::cli) may_replace: bool,
 }
 
 /// A certificate whose files can be written without harm.
-pub(super) struct PreparedFiles {
+pub(in crate::cli) struct PreparedFiles {
     /// Each path with its content and its permissions.
-    contents: Vec<(PathBuf, String, u32)>,
+    pub(in crate::cli) contents: Vec<(PathBuf, String, u32)>,
     summary: IssuedFiles,
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct IssuedFiles {
+pub(in crate::cli) struct IssuedFiles {
     role: &'static str,
     name: String,
     days: u32,
@@ -96,12 +95,8 @@ pub(super) struct IssuedFiles {
     is_for_this_user: bool,
 }
 
-pub(super) fn run(options: &IssueOptions, output: Output) -> Result<(), Failure> {
-    let IssueOptions { client: (role, name), authority, out, profile, days, replace, if_missing } =
-        options;
-    if *if_missing && out.as_ref().is_some_and(|out| tls_files_of(out, name).certificate.exists()) {
-        return Ok(());
-    }
+pub(in crate::cli) fn run(options: &IssueOptions, output: Output) -> Result<(), Failure> {
+    let IssueOptions { client: (role, name), authority, out, profile, days, replace } = options;
     let authorities =
         Authorities::read(authority, Callers::Clients).map_err(anyhow::Error::from)?;
     let request = CertificateRequest {
@@ -112,11 +107,24 @@ pub(super) fn run(options: &IssueOptions, output: Output) -> Result<(), Failure>
         profile,
         may_replace: *replace,
     };
-    output.print(&request.prepare(&authorities)?.write()?, IssuedFiles::text)
+    if let Some(certificate) = request.find_issued(&authorities)?.filter(|_| !replace) {
+        let text =
+            format!("unchanged: {} exists. To renew it, add --replace\n", certificate.display());
+        return output.print_change(
+            Effect::of(false),
+            &serde_json::json!({ "certificate": certificate }),
+            |_| text,
+        );
+    }
+    output.print_change(
+        Effect::CHANGED,
+        &request.prepare(&authorities)?.write()?,
+        IssuedFiles::text,
+    )
 }
 
 /// No program renews its own certificate, so an expiry would only cause an outage. A revocation ends it.
-fn default_days(role: Role, name: &str, authorities: &Authorities) -> u32 {
+pub(in crate::cli) fn default_days(role: Role, name: &str, authorities: &Authorities) -> u32 {
     let is_service = ["prometheus", "proxy"].iter().any(|word| name.to_lowercase().contains(word));
     if role == Role::Engine || (role == Role::Viewer && is_service) {
         authorities.days_left(Callers::Clients).max(1)
@@ -126,13 +134,43 @@ fn default_days(role: Role, name: &str, authorities: &Authorities) -> u32 {
 }
 
 impl ProfileOptions {
-    pub(super) fn has_hosts(&self) -> bool {
+    pub(in crate::cli) fn has_hosts(&self) -> bool {
         !self.host.is_empty()
     }
 }
 
 impl CertificateRequest<'_> {
-    pub(super) fn prepare(&self, authorities: &Authorities) -> Result<PreparedFiles, Failure> {
+    /// The folder of the profile, at which its paths start, and the subfolder of the certificate.
+    fn location(&self) -> anyhow::Result<(PathBuf, &str)> {
+        Ok(match self.out {
+            Some(out) => (out.to_owned(), ""),
+            None => {
+                (user_folder().context("HOME is not set: give --out")?, &self.profile.profile[..])
+            }
+        })
+    }
+
+    /// The certificate that an earlier run of this request has written, if it is still valid.
+    pub(in crate::cli) fn find_issued(
+        &self,
+        authorities: &Authorities,
+    ) -> anyhow::Result<Option<PathBuf>> {
+        let (base, folder) = self.location()?;
+        let files = tls_files_of(&base.join(folder), self.name);
+        let certificate = files.certificate.clone();
+        let chain =
+            parse_certificates(&certificate, &std::fs::read(&certificate).unwrap_or_default());
+        let identity = chain.ok().and_then(|chain| Identity::from_certificate(chain.first()?).ok());
+        let is_valid = identity.is_some_and(|identity| identity.roles.contains(&self.role))
+            && is_of_cluster(&files.ca, authorities)
+            && Credentials::open(files).is_ok();
+        Ok(is_valid.then_some(certificate))
+    }
+
+    pub(in crate::cli) fn prepare(
+        &self,
+        authorities: &Authorities,
+    ) -> Result<PreparedFiles, Failure> {
         let Self { role, name, days, .. } = *self;
         // The key of `x` and the certificate of `x-key` would have the same file.
         if !is_valid_name(name) || name == "ca" || name.ends_with("-key") {
@@ -141,13 +179,7 @@ impl CertificateRequest<'_> {
                  and `@`, but not `ca` or `…-key`"
             )));
         }
-        // Paths in a profile start at the folder of its file.
-        let (base, folder) = match self.out {
-            Some(out) => (out.to_owned(), ""),
-            None => {
-                (user_folder().context("HOME is not set: give --out")?, &self.profile.profile[..])
-            }
-        };
+        let (base, folder) = self.location()?;
         let relative = tls_files_of(Path::new(folder), name);
         let TlsFiles { ca, certificate, key, .. } = tls_files_of(&base.join(folder), name);
         require_same_cluster(&ca, authorities)?;
@@ -185,6 +217,12 @@ impl CertificateRequest<'_> {
             is_for_this_user: self.out.is_none(),
         };
         Ok(PreparedFiles { contents, summary })
+    }
+
+    /// A file of profiles that has only this one, for the folder of the certificate.
+    pub(in crate::cli) fn profile_text(&self) -> anyhow::Result<String> {
+        let profile = self.profile_for(tls_files_of(Path::new(""), self.name));
+        Ok(toml::to_string(&BTreeMap::from([(&self.profile.profile, profile)]))?)
     }
 
     fn issue(&self, authorities: &Authorities) -> anyhow::Result<IssuedCertificate> {
@@ -225,7 +263,7 @@ fn copy_of_earlier(certificate: &Path) -> Option<(PathBuf, String, u32)> {
 }
 
 /// Whether the file has one of these authorities.
-pub(super) fn is_of_cluster(ca: &Path, authorities: &Authorities) -> bool {
+pub(in crate::cli) fn is_of_cluster(ca: &Path, authorities: &Authorities) -> bool {
     let existing =
         parse_certificates(ca, &std::fs::read(ca).unwrap_or_default()).unwrap_or_default();
     let own = parse_certificates(ca, authorities.public_pem().as_bytes()).unwrap_or_default();
@@ -244,7 +282,7 @@ fn require_same_cluster(ca: &Path, authorities: &Authorities) -> Result<(), Fail
 }
 
 impl PreparedFiles {
-    pub(super) fn write(self) -> anyhow::Result<IssuedFiles> {
+    pub(in crate::cli) fn write(self) -> anyhow::Result<IssuedFiles> {
         for (file, content, mode) in &self.contents {
             create_private_folder(file.parent().unwrap_or(Path::new("")))?;
             replace_file(file, content.as_bytes(), *mode)?;
@@ -254,7 +292,7 @@ impl PreparedFiles {
 }
 
 impl IssuedFiles {
-    pub(super) fn text(&self) -> String {
+    pub(in crate::cli) fn text(&self) -> String {
         let Self { role, name, days, .. } = self;
         let usage = match self.profile.as_ref().zip(self.profiles_file.as_ref()) {
             Some((profile, _)) if self.is_for_this_user => {
@@ -282,19 +320,19 @@ impl IssuedFiles {
 }
 
 /// Names become parts of paths and of URIs.
-pub(super) fn is_valid_name(name: &str) -> bool {
+pub(in crate::cli) fn is_valid_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_@".contains(&byte);
     name.len() <= MAX_NAME_BYTES
         && name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.bytes().all(is_allowed)
 }
 
-fn parse_profile_name(text: &str) -> Result<String, &'static str> {
+pub(in crate::cli) fn parse_profile_name(text: &str) -> Result<String, &'static str> {
     is_valid_name(text).then(|| text.to_owned()).ok_or("expected letters, digits, `.`, `-` and `_`")
 }
 
 /// Returns the host as it stands before a port.
-fn parse_host(text: &str) -> Result<String, &'static str> {
+pub(in crate::cli) fn parse_host(text: &str) -> Result<String, &'static str> {
     let host = text.trim();
     if let Ok(address) = host.trim_matches(['[', ']']).parse::<Ipv6Addr>() {
         return Ok(format!("[{address}]"));

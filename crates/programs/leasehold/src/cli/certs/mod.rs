@@ -2,11 +2,11 @@
 //! people and engines, their revocation, and throwaway certificates for tests.
 
 mod dev;
-mod issue;
+pub(super) mod issue;
 mod list;
 mod revoke;
 mod rotation_check;
-mod secret;
+pub(super) mod secret;
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
@@ -18,7 +18,7 @@ use clap::Subcommand;
 use leasehold_client::Security;
 use leasehold_transport::{Credentials, Role, TlsFiles};
 
-use super::print::print_notice;
+use super::print::{Code, print_notice};
 use super::{Failure, Output};
 
 #[derive(Debug, Subcommand)]
@@ -57,7 +57,7 @@ pub(super) async fn run(command: &CertsCommand, output: Output) -> Result<(), Fa
 pub(super) fn warn_of_own_expiry(credentials: &Credentials) {
     static WARNED: Once = Once::new();
     if let Some(warning) = credentials.expiry_warning() {
-        WARNED.call_once(|| print_notice(&warning));
+        WARNED.call_once(|| print_notice(Code::CertificateExpires, &warning));
     }
 }
 
@@ -83,7 +83,7 @@ fn parse_client(text: &str) -> Result<(Role, String), String> {
     Ok((role, name.to_owned()))
 }
 
-fn create_private_folder(folder: &Path) -> anyhow::Result<()> {
+pub(super) fn create_private_folder(folder: &Path) -> anyhow::Result<()> {
     let created = DirBuilder::new().recursive(true).mode(0o700).create(folder);
     created.with_context(|| format!("{} can't be created", folder.display()))
 }

@@ -14,7 +14,7 @@ use leasehold_wire::v1;
 use serde::Serialize;
 
 use crate::cli::admin::{AdminOptions, AdminTarget};
-use crate::cli::print::{Failure, Output, non_empty, print_notice};
+use crate::cli::print::{Code, Effect, Failure, Output, non_empty, print_notice};
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct RevokeOptions {
@@ -73,15 +73,17 @@ pub(super) async fn run(options: &RevokeOptions, output: Output) -> Result<(), F
     // A stolen certificate must be revoked even if this list is missing.
     let engines = match find_engines(&target, &row).await {
         Err(failure) if !options.dry_run => {
-            print_notice(&format!("the running calls are not known: {failure}"));
+            print_notice(Code::Incomplete, &format!("the running calls are not known: {failure}"));
             Vec::new()
         }
         engines => engines?,
     };
+    let mut was_so = row.is_revoked;
     if !options.dry_run {
         let reason = options.reason.clone().unwrap_or_default();
         let request = v1::RevokeCertificateRequest { id: id.clone(), reason, force: options.force };
-        target.call(target.client_certificates().revoke_certificate(request)).await?;
+        was_so =
+            target.call(target.client_certificates().revoke_certificate(request)).await?.was_so;
     }
     if !silent_nodes.is_empty() {
         let effect = if options.dry_run {
@@ -89,14 +91,17 @@ pub(super) async fn run(options: &RevokeOptions, output: Output) -> Result<(), F
         } else {
             "They accept the certificate until they reach the cluster"
         };
-        print_notice(&format!(
-            "nodes that did not answer: {}. {effect}",
-            format_list(&silent_nodes)
-        ));
+        print_notice(
+            Code::Incomplete,
+            &format!(
+                "nodes that did not answer: {}. {effect}",
+                crate::cli::members::node_names(&silent_nodes)
+            ),
+        );
     }
     let (name, connections, revoked) = (non_empty(row.name), row.connections, !options.dry_run);
     let result = RevokeOutput { id, name, silent_nodes, revoked, connections, engines };
-    output.print(&result, RevokeOutput::text)
+    output.print_change(Effect::new(!was_so, options.dry_run), &result, RevokeOutput::text)
 }
 
 /// Nodes know the name behind a checkout, but not which certificate of that name its engine uses.

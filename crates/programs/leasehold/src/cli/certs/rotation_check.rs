@@ -16,7 +16,7 @@ use leasehold_wire::v1;
 use tempfile::NamedTempFile;
 
 use crate::cli::admin::AdminOptions;
-use crate::cli::print::{Failure, print_notice};
+use crate::cli::print::{Code, Failure, print_notice};
 use crate::cli::status;
 
 /// One node that can't be asked only causes a notice, because it may be the reason for the rotation.
@@ -37,10 +37,13 @@ pub(super) async fn require_accepted(
     let (fenced, members): (Vec<_>, Vec<_>) =
         members.partition(|node| node.lease() == v1::LeaseState::Fenced);
     for node in fenced {
-        print_notice(&format!(
-            "{} was not checked, because it is fenced. Without the new secret, it will be cut off",
-            node.name
-        ));
+        print_notice(
+            Code::Incomplete,
+            &format!(
+                "{} was not checked, because it is fenced. Without the new secret, it will be cut off",
+                node.name
+            ),
+        );
     }
     let judge = async |node: &v1::NodeStatus| match callers {
         Callers::Clients => anyhow::Ok(judge_report(node.client_authority.as_ref(), &state)),
@@ -57,10 +60,10 @@ pub(super) async fn require_accepted(
         match verdict {
             SecretVerdict::Accepted => {}
             SecretVerdict::Rejected => behind.push(node.name.as_str()),
-            SecretVerdict::Unreachable => print_notice(&format!(
-                "{} was not checked for the previous step: it does not answer",
-                node.name
-            )),
+            SecretVerdict::Unreachable => print_notice(
+                Code::Incomplete,
+                &format!("{} was not checked for the previous step: it does not answer", node.name),
+            ),
         }
     }
     if !behind.is_empty() {

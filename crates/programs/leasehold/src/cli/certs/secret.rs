@@ -17,6 +17,8 @@ use super::issue::{
 use super::rotation_check::require_accepted;
 use crate::cli::admin::AdminOptions;
 use crate::cli::files::replace_file;
+use crate::cli::preview::DRY_RUN_LINE;
+use crate::cli::print::Effect;
 use crate::cli::profile::Profile;
 use crate::cli::{Failure, Output};
 
@@ -25,9 +27,9 @@ pub(in crate::cli) struct SecretOptions {
     /// The folder for the files, which is made if it is missing. No file is overwritten.
     #[arg(long, value_name = "DIR", value_parser = parse_output_path)]
     out: PathBuf,
-    /// Succeeds without a change if the folder has the files already. For scripts that run again.
-    #[arg(long)]
-    if_missing: bool,
+    /// Has no effect, because a second run never changes the files.
+    #[arg(long = "if-missing", hide = true)]
+    _if_missing: bool,
     #[command(flatten)]
     profile: ProfileOptions,
 }
@@ -47,6 +49,9 @@ pub(in crate::cli) struct RotateOptions {
     /// Takes the step although no node answers. You vouch that all nodes have the step before.
     #[arg(long)]
     offline: bool,
+    /// Makes all checks, and changes no file.
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     connection: AdminOptions,
 }
@@ -70,18 +75,20 @@ struct SecretOutput {
 }
 
 #[derive(Debug, Serialize)]
-struct AuthorityFiles {
-    secret: PathBuf,
-    authority: PathBuf,
-    ca: PathBuf,
+pub(in crate::cli) struct AuthorityFiles {
+    pub(in crate::cli) secret: PathBuf,
+    pub(in crate::cli) authority: PathBuf,
+    pub(in crate::cli) ca: PathBuf,
 }
 
 pub(super) fn create(options: &SecretOptions, output: Output) -> Result<(), Failure> {
     let files = AuthorityFiles::in_folder(&options.out);
     let paths = [&files.secret, &files.authority, &files.ca];
-    if options.if_missing && paths.iter().all(|file| file.exists()) {
+    if paths.iter().all(|file| file.exists()) {
         let unchanged = SecretOutput { files, administrator: None };
-        return output.print(&unchanged, |_| "unchanged: the files exist\n".to_owned());
+        return output.print_change(Effect::of(false), &unchanged, |_| {
+            "unchanged: the files exist. For a new cluster, name another folder\n".to_owned()
+        });
     }
     if let Some(file) = paths.iter().find(|file| file.exists()) {
         return Err(Failure::failed(format!(
@@ -104,21 +111,25 @@ pub(super) fn create(options: &SecretOptions, output: Output) -> Result<(), Fail
     create_private_folder(&options.out)?;
     files.write(&authorities)?;
     let administrator = administrator.map(|prepared| prepared.write()).transpose()?;
-    output.print(&SecretOutput { files, administrator }, |SecretOutput { files, administrator }| {
-        format!(
-            "{}: copy it to each node. Keep it private, because it lets any machine join\n\
+    output.print_change(
+        Effect::CHANGED,
+        &SecretOutput { files, administrator },
+        |SecretOutput { files, administrator }| {
+            format!(
+                "{}: copy it to each node. Keep it private, because it lets any machine join\n\
              {}: keep it safe, and away from the nodes. `leasehold certs issue` needs it\n\
              {}: give it to engines and to Prometheus\n{}",
-            files.secret.display(),
-            files.authority.display(),
-            files.ca.display(),
-            administrator.as_ref().map(IssuedFiles::text).unwrap_or_default()
-        )
-    })
+                files.secret.display(),
+                files.authority.display(),
+                files.ca.display(),
+                administrator.as_ref().map(IssuedFiles::text).unwrap_or_default()
+            )
+        },
+    )
 }
 
 pub(super) async fn rotate(
-    RotateOptions { step, dir, clients, offline, connection }: &RotateOptions,
+    RotateOptions { step, dir, clients, offline, dry_run, connection }: &RotateOptions,
     output: Output,
 ) -> Result<(), Failure> {
     let files = AuthorityFiles::in_folder(dir);
@@ -142,6 +153,7 @@ pub(super) async fn rotate(
         }
         (_, RotationStep::Retire) => "The old secret is worthless then",
     };
+    let former_secret = authorities.secret_pem(callers);
     let former_ca = authorities.public_pem();
     let profile = Profile::find_by_ca(|ca| is_of_cluster(ca, &authorities));
     authorities.rotate(callers, step).map_err(anyhow::Error::from)?;
@@ -149,29 +161,38 @@ pub(super) async fn rotate(
         let connection = connection.or_profile(profile.as_ref().map(|(name, _)| name.as_str()));
         require_accepted(&authorities, callers, dir, &connection, *offline).await?;
     }
-    files.write(&authorities)?;
+    if !dry_run {
+        files.write(&authorities)?;
+    }
     // The next step needs it. A file with other CAs is the operator's own.
-    if let Some((_, ca)) = profile
+    if let Some((_, ca)) = profile.filter(|_| !dry_run)
         && std::fs::read_to_string(&ca).is_ok_and(|text| text == former_ca)
     {
         replace_file(&ca, authorities.public_pem().as_bytes(), CERTIFICATE_MODE)?;
     }
-    output.print(&files, |AuthorityFiles { secret, ca, .. }| {
-        let for_clients = match step {
-            RotationStep::Switch => String::new(),
-            RotationStep::Add | RotationStep::Retire => {
-                format!(", and {} to each engine, person and Prometheus", ca.display())
+    output.print_change(
+        Effect::new(authorities.secret_pem(callers) != former_secret, *dry_run),
+        &files,
+        |AuthorityFiles { secret, ca, .. }| {
+            if *dry_run {
+                return format!("this step can be taken\n{DRY_RUN_LINE}");
             }
-        };
-        format!(
-            "Copy {} to each node{for_clients}. No node needs a restart. {next}.\n",
-            secret.display()
-        )
-    })
+            let for_clients = match step {
+                RotationStep::Switch => String::new(),
+                RotationStep::Add | RotationStep::Retire => {
+                    format!(", and {} to each engine, person and Prometheus", ca.display())
+                }
+            };
+            format!(
+                "Copy {} to each node{for_clients}. No node needs a restart. {next}.\n",
+                secret.display()
+            )
+        },
+    )
 }
 
 impl AuthorityFiles {
-    fn in_folder(folder: &Path) -> Self {
+    pub(in crate::cli) fn in_folder(folder: &Path) -> Self {
         Self {
             secret: folder.join(Authorities::file_name(Callers::Nodes)),
             authority: folder.join(Authorities::file_name(Callers::Clients)),
@@ -190,7 +211,7 @@ impl AuthorityFiles {
 }
 
 /// The name under which the audit trail shows this person.
-fn user_name() -> String {
+pub(in crate::cli) fn user_name() -> String {
     let name = std::env::var("USER").ok().filter(|name| is_valid_name(name));
     name.unwrap_or_else(|| "admin".to_owned())
 }

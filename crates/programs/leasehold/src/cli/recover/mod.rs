@@ -23,7 +23,7 @@ use tonic::Status;
 use self::lost_nodes::{GONE_STATEMENT, Informant};
 use super::admin::AdminOptions;
 use super::node::NodeArgument;
-use super::print::print_notice;
+use super::print::{Code, Effect, print_notice};
 use super::serve::parse_checkout_lifetime;
 use super::strangers::{self, OtherMachines};
 use super::{AdminTarget, Exit, Failure, Output, status};
@@ -156,12 +156,12 @@ async fn recover_quorum(
         result.statement = format!("{TAKEOVER_STATEMENT} {GONE_STATEMENT}\n{TAKEOVER_EFFECT}");
         result.free_units(informant);
     } else if result.done {
-        return output.print(&result, |_| {
+        return output.print_change(Effect::new(false, options.dry_run), &result, |_| {
             "The cluster is recovered already: see `leasehold status`.\n".to_owned()
         });
     }
     if matches!(plan.step, RecoveryStep::Resume { .. } | RecoveryStep::Wait { .. }) {
-        print_notice("this recovery has begun, and is not finished");
+        print_notice(Code::Note, "this recovery has begun, and is not finished");
     }
     let is_confirmed = options.confirm.is_some()
         && (options.rebuild || !needs_rebuild)
@@ -171,16 +171,19 @@ async fn recover_quorum(
         let gone = if plan.frees_unlimited { "--gone " } else { "" };
         return show_plan(options, &result, &format!("{rebuild}{gone}"), output);
     }
-    print_notice(&format!(
-        "the {} is in progress. If it is interrupted, run this command again",
-        result.mode
-    ));
+    print_notice(
+        Code::Note,
+        &format!(
+            "the {} is in progress. If it is interrupted, run this command again",
+            result.mode
+        ),
+    );
     recover(&link, &survivors, request).await.map_err(to_failure)?;
     if let Some(informant) = frees_units {
         informant.give_up(&request.lost, options.reason.as_str()).await?;
     }
     result.done = true;
-    output.print(&result, RecoveryOutput::done_text)
+    output.print_change(Effect::CHANGED, &result, RecoveryOutput::done_text)
 }
 
 /// With a quorum, no node has to restart.
@@ -215,7 +218,7 @@ async fn remove(
     }
     informant.give_up(lost, options.reason.as_str()).await?;
     result.done = true;
-    output.print(&result, RecoveryOutput::done_text)
+    output.print_change(Effect::CHANGED, &result, RecoveryOutput::done_text)
 }
 
 fn require_cluster(options: &RecoverOptions, found: ClusterId) -> Result<(), Failure> {
@@ -233,11 +236,14 @@ fn show_plan(
     output: Output,
 ) -> Result<(), Failure> {
     let confirmation = format!("{flags}--confirm {}", plan.cluster);
-    output.print(plan, RecoveryOutput::plan_text)?;
+    output.print_change(Effect::new(true, true), plan, RecoveryOutput::plan_text)?;
     if !options.dry_run {
         return Err(require_confirmation(&confirmation));
     }
-    print_notice(&format!("nothing was changed. To recover, replace --dry-run by: {confirmation}"));
+    print_notice(
+        Code::Note,
+        &format!("nothing was changed. To recover, replace --dry-run by: {confirmation}"),
+    );
     Ok(())
 }
 
@@ -278,10 +284,11 @@ async fn find_nodes(
         // The planner names each member that is neither found nor lost.
         match answer {
             Ok(state) if state.node_id == node.0 => drop(survivors.insert(node, target)),
-            Ok(state) => {
-                print_notice(&format!("node {node}: node {} answers at {address}", state.node_id))
-            }
-            Err(refusal) => print_notice(&format!("node {node}: {refusal}")),
+            Ok(state) => print_notice(
+                Code::Risk,
+                &format!("node {node}: node {} answers at {address}", state.node_id),
+            ),
+            Err(refusal) => print_notice(Code::Risk, &format!("node {node}: {refusal}")),
         }
     }
     let other_addresses = Mutex::new(other_addresses);
@@ -398,7 +405,7 @@ impl RecoveryOutput {
 
     fn format_nodes(&self, nodes: &BTreeSet<NodeId>) -> String {
         format_list(nodes.iter().map(|node| match self.names.get(node) {
-            Some(name) => format!("node {node} `{name}`"),
+            Some(name) => format!("node {name} (id {node})"),
             None => format!("node {node}"),
         }))
     }

@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, set_parent_process_death_signal};
 
 use super::processes;
 use super::signals::PIPE_VARIABLE;
-use crate::cli::print::print_notice;
+use crate::cli::print::{Code, print_notice};
 
 /// Marks the process that is to become the command.
 const EXEC_VARIABLE: &str = "LEASEHOLD_RUN_EXEC";
@@ -37,7 +37,7 @@ pub(super) fn become_command(command: &[OsString]) -> anyhow::Result<ExitCode> {
     // For the case that the launcher and the supervisor are both killed.
     let _ = set_parent_process_death_signal(Some(Signal::KILL));
     let error = Command::new(program).args(words).env_remove(EXEC_VARIABLE).exec();
-    print_notice(&format!("{} can't be started: {error}", program.display()));
+    print_notice(Code::Failed, &format!("{} can't be started: {error}", program.display()));
     let is_missing = error.kind() == io::ErrorKind::NotFound;
     Ok(if is_missing { EXIT_NOT_FOUND } else { EXIT_NOT_EXECUTABLE }.into())
 }

@@ -23,7 +23,7 @@ use signal_hook::iterator::exfiltrator::WithRawSiginfo;
 
 use super::signals::{self, PIPE_VARIABLE, ReceivedSignal};
 use super::{exit_code, processes};
-use crate::cli::print::print_notice;
+use crate::cli::print::{Code, print_notice};
 
 pub(super) fn launch() -> anyhow::Result<ExitCode> {
     let numbers = signals::handled().chain([Signal::CHILD]).map(Signal::as_raw);
@@ -85,7 +85,10 @@ fn kill_job(supervisor: ExitStatus, strangers: &[Pid]) {
             let _ = waitpid(Some(child), WaitOptions::empty());
         }
     }
-    print_notice(&format!(
-        "the process that held the license has ended ({supervisor}), so the job was killed"
-    ));
+    print_notice(
+        Code::Failed,
+        &format!(
+            "the process that held the license has ended ({supervisor}), so the job was killed"
+        ),
+    );
 }

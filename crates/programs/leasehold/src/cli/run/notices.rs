@@ -4,6 +4,7 @@
 use std::io::{self, Write};
 use std::sync::OnceLock;
 
+use leasehold_help::script::{Code, message_line};
 use leasehold_host::{DrainGuard, LogQueue};
 
 static QUEUE: OnceLock<LogQueue> = OnceLock::new();
@@ -22,6 +23,6 @@ pub(super) fn start() -> io::Result<DrainGuard> {
 
 pub(super) fn queue_notice(message: &str) {
     if let Some(mut queue) = QUEUE.get().cloned() {
-        let _ = queue.write_all(format!("leasehold: {message}\n").as_bytes());
+        let _ = queue.write_all(message_line(Code::Note, message).as_bytes());
     }
 }

@@ -8,13 +8,13 @@ use leasehold_wire::v1::EngineNode;
 use crate::cli::Failure;
 use crate::cli::engine::request_failure;
 use crate::cli::fallback_connector::RESOLVER_TIMEOUT;
-use crate::cli::print::print_notice;
+use crate::cli::print::{Code, print_notice};
 
 /// Gives `config` a node of its site. The client finds the others by itself.
 pub(super) async fn add_own_node(config: &mut ClientConfig) -> Result<(), Failure> {
     let (answering, mut nodes) = list_nodes_at_first_answering(config).await?;
     if let Some(warning) = unknown_site_warning(&config.site, &nodes) {
-        print_notice(&warning);
+        print_notice(Code::Configuration, &warning);
     }
     nodes.retain(|node| node.site == config.site);
     for given in &mut config.endpoints {

@@ -11,6 +11,7 @@
 
 mod details;
 mod summary;
+mod verdict;
 
 use clap::Args;
 pub(super) use details::{pools_table, text};
@@ -21,6 +22,8 @@ use leasehold_display::{
 use leasehold_wire::v1;
 use serde::Serialize;
 pub(super) use summary::members_text;
+use verdict::JudgedStatus;
+pub(super) use verdict::{UNKNOWN_EXIT, VerdictOutput, check};
 
 use super::admin::AdminOptions;
 use super::callers::CallersOutput;
@@ -37,6 +40,9 @@ pub(super) struct StatusOptions {
     /// Shows the tables of sites, leases and pools.
     #[arg(long)]
     details: bool,
+    /// Prints one line, and exits as a monitoring plugin does: 0 OK, 1 WARNING, 2 CRITICAL, 3 UNKNOWN.
+    #[arg(long, conflicts_with_all = ["summary", "details"])]
+    pub(super) check: bool,
     #[command(flatten)]
     connection: AdminOptions,
 }
@@ -138,6 +144,9 @@ struct NodeStatusRow {
     software_version: Option<String>,
     /// The highest format level that the node supports. `null` if it has reported none.
     highest_level: Option<u32>,
+    /// The members that its `cluster.members` lacks.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    unlisted_members: Vec<u64>,
 }
 
 #[derive(Debug, Serialize)]
@@ -174,9 +183,12 @@ pub(super) async fn run(options: &StatusOptions, output: Output) -> Result<(), F
         return print_summary(&target).await;
     }
     let leader_check = LeaderCheck::fetch(&target).await?;
-    let status = ClusterStatus::from_response(fetch(&target).await?, &leader_check);
-    leader_check.print(output, &status, text)?;
-    if status.has_no_leader() {
+    let response = fetch(&target).await?;
+    let overview = summary::complete(&target, response.clone(), leader_check.to_answer()).await?;
+    let judged =
+        JudgedStatus::new(&overview, ClusterStatus::from_response(response, &leader_check));
+    leader_check.print(output, &judged, |judged| text(&judged.status))?;
+    if judged.status.has_no_leader() {
         return Err(Failure::silent(Exit::Unreachable));
     }
     Ok(())
@@ -187,7 +199,7 @@ async fn print_summary(target: &AdminTarget) -> Result<(), Failure> {
     if overview.status.cluster_id.is_empty() {
         return write_stdout(&text(&overview.status.into()));
     }
-    write_stdout(&summary::text(&overview))?;
+    write_stdout(&super::members::with_names(&summary::text(&overview)))?;
     overview.status.leader.map(drop).ok_or_else(|| Failure::silent(Exit::Unreachable))
 }
 
@@ -315,6 +327,7 @@ impl From<v1::NodeStatus> for NodeStatusRow {
             units_allocated: node.units_lent,
             checkouts: node.checkouts,
             answers: None,
+            unlisted_members: node.unlisted_members,
             software_version: Some(node.software_version).filter(|version| !version.is_empty()),
             highest_level: Some(node.highest_level).filter(|level| *level > 0),
         }

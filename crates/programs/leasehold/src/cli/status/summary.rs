@@ -2,6 +2,7 @@
 //! and how many licenses are free. [`leasehold_health`] has the answers.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use leasehold_display::{
     describe_caller_window, format_count, format_list, new_table, node_state_label,
@@ -15,6 +16,7 @@ use leasehold_wire::v1::{self, CallerCondition};
 use super::details::{level_text, role_text};
 use super::nodes_holding_level_back;
 use crate::cli::leaderless::LeaderlessAnswer;
+use crate::cli::members::{node_name, node_names};
 use crate::cli::{AdminTarget, Failure};
 
 const WIDTH: usize = 100;
@@ -29,7 +31,16 @@ const MAX_NODES: usize = 12;
 
 pub(super) async fn fetch(target: &AdminTarget) -> Result<ClusterOverview, Failure> {
     let answer = LeaderlessAnswer::fetch(target).await?;
-    let mut overview = ClusterOverview::from_status(super::fetch(target).await?);
+    complete(target, super::fetch(target).await?, answer).await
+}
+
+/// Asks the node for all else that the health rules need.
+pub(super) async fn complete(
+    target: &AdminTarget,
+    status: v1::StatusResponse,
+    answer: Option<LeaderlessAnswer>,
+) -> Result<ClusterOverview, Failure> {
+    let mut overview = ClusterOverview::from_status(status);
     // An election may have ended between the two requests.
     if let Some(answer) = answer.filter(|_| overview.status.leader.is_none()) {
         overview.leaderless = Some(answer.leaderless);
@@ -96,13 +107,22 @@ fn incident_text(cause: &Concern, details: &[Concern]) -> String {
         let (first, rest) = (format!("{INDENT}- "), format!("{INDENT}  "));
         text += &wrap(&format!("{what} {advice}"), WIDTH, &first, &rest);
     }
-    // An operator should look at the holders before a backup set is activated.
-    let mut steps = Vec::from_iter(&cause.steps);
-    steps.sort_by_key(|step| matches!(step, NextStep::ActivateSet(_)));
-    for command in steps.into_iter().filter_map(command).take(MAX_COMMANDS) {
-        text += &format!("{INDENT}$ leasehold {command}\n");
+    for command in commands(cause) {
+        text += &format!("{INDENT}$ {command}\n");
     }
     text
+}
+
+pub(super) fn commands(concern: &Concern) -> Vec<String> {
+    // An operator should look at the holders before a backup set is activated.
+    let mut steps = Vec::from_iter(&concern.steps);
+    steps.sort_by_key(|step| matches!(step, NextStep::ActivateSet(_)));
+    steps
+        .into_iter()
+        .filter_map(command)
+        .take(MAX_COMMANDS)
+        .map(|command| format!("leasehold {command}"))
+        .collect()
 }
 
 /// `None`: this view shows enough, or only the dashboard has more.
@@ -113,8 +133,8 @@ fn command(step: &NextStep) -> Option<String> {
         NextStep::Explain { feature } => format!("explain {feature}"),
         NextStep::RunDiagnostics => "doctor".to_owned(),
         NextStep::SendReport => "cloud sync".to_owned(),
-        NextStep::StepDown { .. } => "node step-down".to_owned(),
-        NextStep::Unfence { node } => format!("node unfence {node}"),
+        NextStep::StepDown { node } => format!("node step-down {}", node_name(*node)),
+        NextStep::Unfence { node } => format!("node unfence {}", node_name(*node)),
         NextStep::SeeDenials | NextStep::SeeLostCalls => "denials".to_owned(),
         NextStep::SeeEntitlement => "entitlement show".to_owned(),
         NextStep::SeeEvents => "events".to_owned(),
@@ -123,7 +143,7 @@ fn command(step: &NextStep) -> Option<String> {
         NextStep::SeeTenants => "policy show".to_owned(),
         NextStep::SeeVendor => "cloud status".to_owned(),
         NextStep::FencePoweredOff { node } => {
-            format!("node fence {node} --powered-off    # only if its machine is off")
+            format!("node fence {} --powered-off    # only if its machine is off", node_name(*node))
         }
         NextStep::SeeCertificates
         | NextStep::SeeNode(_)
@@ -224,6 +244,22 @@ pub(in crate::cli) fn members_text(
     let level = level_text(level, &nodes_holding_level_back(status));
     render_table_within(table, WIDTH)
         + &level.map(|level| format!("\nformat level {level}\n")).unwrap_or_default()
+        + &unlisted_text(status)
+}
+
+fn unlisted_text(status: &v1::StatusResponse) -> String {
+    let behind = || status.nodes.iter().filter(|node| !node.unlisted_members.is_empty());
+    let unlisted =
+        BTreeSet::from_iter(behind().flat_map(|node| node.unlisted_members.iter().copied()));
+    if unlisted.is_empty() {
+        return String::new();
+    }
+    let text = format!(
+        "`cluster.members` lacks {} at {}. A node reads that list only to join again after the loss of its disk.",
+        node_names(&Vec::from_iter(unlisted)),
+        format_list(behind().map(|node| &node.name))
+    );
+    wrap(&text, WIDTH, "", "")
 }
 
 fn source_text(overview: &ClusterOverview) -> String {
@@ -238,7 +274,7 @@ fn source_text(overview: &ClusterOverview) -> String {
     )
 }
 
-fn labeled(grade: Grade, text: &str) -> String {
+pub(super) fn labeled(grade: Grade, text: &str) -> String {
     let label = match grade {
         Grade::Good => "OK",
         Grade::Warn => "WARNING",

@@ -78,8 +78,7 @@ async fn assert_secret_is_not_overwritten(deployment: &Deployment) {
     };
     let before = read_files();
     let again = "certs secret --out secrets --host 127.0.0.1";
-    deployment.run(again).await.assert_exit(1, "secrets/cluster.secret exists");
-    deployment.run(&format!("{again} --if-missing")).await.assert_exit(0, "unchanged");
+    deployment.run(again).await.assert_exit(0, "unchanged");
     assert_eq!(read_files(), before);
 }
 
