@@ -18,13 +18,15 @@ const SKIPPED_BLOCKS: [(&str, &str); 1] =
 /// How the addresses on the pages begin. The test uses others, because this machine may use these
 /// ports for something else.
 const ADDRESS_PREFIXES: [&str; 2] = ["127.0.0.1:74", "127.0.0.1:75"];
+/// The tutorial's hosts are this and one more digit. Their ports are fixed, so each test has its own hosts.
+const HOST_PREFIX: &str = "127.0.0.1";
 
 /// Runs the commands of these pages in one shell, block after block. Returns their standard output
-/// followed by their standard error, and the address prefixes that replaced those of the pages.
+/// followed by their standard error, and the prefix that replaced that of the tutorial's hosts.
 ///
 /// # Panics
 /// If a command fails.
-pub async fn run_pages(pages: &[&str]) -> (String, [String; 2]) {
+pub async fn run_pages(pages: &[&str]) -> (String, String) {
     let home = tempfile::tempdir().expect("a temporary directory");
     let programs = leasehold_program().parent().expect("a folder").display().to_string();
     let path = std::env::var("PATH").expect("a PATH");
@@ -35,11 +37,15 @@ pub async fn run_pages(pages: &[&str]) -> (String, [String; 2]) {
     let commands = commands.replace("serve --dev &", "serve --dev --listen 127.0.0.1:7400 &");
     // This must be the shell's own `kill`, because a minimal system has no such program.
     let mut script = format!("trap 'kill $(jobs -p) 2>/dev/null || true' EXIT\n{commands}");
-    let prefixes = ADDRESS_PREFIXES.map(|address| {
-        let free_prefix = format!("127.0.0.1:{}", reserve_port_block().expect("free ports") / 100);
-        script = script.replace(address, &free_prefix);
-        free_prefix
-    });
+    let blocks = ADDRESS_PREFIXES.map(|_| reserve_port_block().expect("free ports") / 100);
+    let prefixes = blocks.map(|block| format!("127.0.0.1:{block}"));
+    for (address, free_prefix) in ADDRESS_PREFIXES.iter().zip(&prefixes) {
+        script = script.replace(address, free_prefix);
+    }
+    let host_prefix = format!("127.{}.{}.1", 100 + blocks[0] / 256, blocks[0] % 256);
+    for digit in 1..=9 {
+        script = script.replace(&format!("{HOST_PREFIX}{digit}"), &format!("{host_prefix}{digit}"));
+    }
     // `timeout` also ends the nodes, which are in its process group.
     let mut shell = Command::new("timeout");
     shell.args(["180", "bash", "-euo", "pipefail", "-c", &script]);
@@ -47,6 +53,7 @@ pub async fn run_pages(pages: &[&str]) -> (String, [String; 2]) {
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("LEASEHOLD_")) {
         shell.env_remove(name);
     }
+    shell.env_remove("XDG_CONFIG_HOME").env("no_proxy", "*");
     // The addresses that commands use unless others are given.
     shell.env("LEASEHOLD_ENGINES", format!("{}00", prefixes[0]));
     shell.env("LEASEHOLD_ADMIN", format!("{}01", prefixes[0]));
@@ -55,7 +62,7 @@ pub async fn run_pages(pages: &[&str]) -> (String, [String; 2]) {
     let [stdout, stderr] =
         [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).expect("text"));
     assert!(output.status.success(), "{script}\n{stdout}\n{stderr}");
-    (stdout + &stderr, prefixes)
+    (stdout + &stderr, host_prefix)
 }
 
 #[must_use]

@@ -27,18 +27,18 @@ const TUTORIAL: &str = "start/tutorial.md";
 /// Pages whose commands continue with the three nodes of the tutorial.
 const PAGES_AFTER_TUTORIAL: [&[&str]; 2] = [
     &["operate/membership.md", "operate/upgrade.md", "operate/security.md"],
-    &["operate/sites.md"],
+    &["operate/scripts.md", "operate/sites.md"],
 ];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_tutorial_ends_with_a_call_that_survives_its_node() {
-    let (stdout, prefixes) = run_pages(&[TUTORIAL]).await;
+    let (stdout, host_prefix) = run_pages(&[TUTORIAL]).await;
     assert!(!stdout.contains("without contact"), "its licenses need no vendor: {stdout}");
-    for text in ["Site site-1 is down", "the call still runs\n"] {
+    for text in ["Site east is down", "the call still runs\n"] {
         assert!(stdout.contains(text), "{text}: {stdout}");
     }
-    for (node, site) in [(1, "site-1"), (2, "site-2"), (3, "site-3")] {
-        let endpoint_line = format!("  {}1{node} ({site})\n", prefixes[0]);
+    for (node, site) in [(1, "east"), (2, "west"), (3, "central")] {
+        let endpoint_line = format!("  {host_prefix}{node}:7400 ({site})\n");
         assert!(stdout.contains(&endpoint_line), "engines don't learn node {node}: {stdout}");
     }
 }
@@ -46,7 +46,7 @@ async fn the_tutorial_ends_with_a_call_that_survives_its_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commands_about_members_and_security_work_after_the_tutorial() {
     let (stdout, _) = run_pages(&[&[TUTORIAL], PAGES_AFTER_TUTORIAL[0]].concat()).await;
-    assert!(stdout.contains("node 4 removed\n"), "{stdout}");
+    assert!(stdout.contains("node east-2 removed\n"), "{stdout}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
