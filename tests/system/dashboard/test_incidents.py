@@ -226,9 +226,12 @@ def test_the_vendor_is_not_reached(form_cluster, sign_in):
     run_diagnostics(person)
     person.sees(re.compile("to the vendor at .*, step connection"))
     person.screenshot("incident-09-vendor")
-    cluster.start_vendor()
     person.go_to("Overview")
     person.follow("Send a report now")
+    person.page.get_by_label("Reason").fill("too early")
+    person.press("Send a report now")
+    person.sees("The report has failed", within="#not-done")
+    cluster.start_vendor()
     person.confirm("Send a report now", "the vendor is back")
     person.sees_all_well()
 

@@ -169,6 +169,22 @@ def test_one_sign_in_outlasts_a_rolling_restart_and_a_dead_node(behind_nginx, en
 
 
 @full
+def test_a_change_and_its_preview_pass_tls_and_nginx_beside_a_silent_node(behind_nginx, enter):
+    cluster = behind_nginx(3)
+    leader, (silent, _) = cluster.leader(), cluster.followers()
+    person = enter(leader.link())
+    silent.process.send_signal(signal.SIGSTOP)
+    person.open("/change", what="remove", of=leader.id)
+    person.sees("only 1 of 2 voters would be up", within="#what-it-will-do")
+    person.sees("This is not possible now")
+    person.open("/change", what="drain", of=leader.site)
+    dry_run = leader.ask("site", "drain", leader.site, "--reason", "patches", "--dry-run")
+    person.sees(dry_run["preview"]["verdict"], within="#what-it-will-do")
+    person.confirm(f"Drain {leader.site}", "patches")
+    silent.process.send_signal(signal.SIGCONT)
+
+
+@full
 def test_no_link_of_any_page_leaves_the_sub_path(behind_nginx, enter):
     cluster = behind_nginx(1)
     cluster.engine(cluster.nodes[0], "asr.tier1")

@@ -216,13 +216,13 @@ def test_a_viewer_sees_previews_and_they_leave_no_audit_entry(node, sign_in):
     person = sign_in(node, "viewer")
     person.go_to("Sites and nodes")
     person.follow("Drain west… (needs the role operator)")
-    person.sees("Votes left", within="#what-it-will-do")
+    person.sees("nothing is granted at west", within="#what-it-will-do")
     person.sees("You may not do this")
     person.go_to("Vendor")
     renewal = node.cluster.entitlement(license_sets().replace("units = 40", "units = 30"))
     person.page.get_by_label("A new entitlement").set_input_files(renewal)
     person.press("Show what it changes")
-    person.sees("productionunits of tts.emma4030")
+    person.sees("set productionunits of tts.emma4030")
     expect(person.page.get_by_label("Reason")).to_have_count(0)
     assert recorded_changes()[-1] == last_change
 

@@ -8,8 +8,8 @@ use std::collections::VecDeque;
 use leasehold_ledger::id::{FeatureId, ShortText};
 use leasehold_ledger::is_default;
 use leasehold_ledger::policy::PolicyRule;
-use leasehold_messages::DenialKind;
 use leasehold_messages::activity::{CallFailure, CallRecord, HEALTH_WINDOW_S, RETRY_WINDOW_MS};
+use leasehold_messages::{Cause, DenialKind};
 use serde::{Deserialize, Serialize};
 
 use crate::PolicyDenials;
@@ -33,7 +33,7 @@ pub struct CallerHealth {
     denied_uncertain_until_s: u64,
     lost_uncertain_until_s: u64,
     minutes: VecDeque<MinuteOfCallers>,
-    /// Counts since the history began, without clients, features and rules.
+    /// Counts since the history began, without clients, features, rules and causes.
     pub totals: Vec<HarmedCalls>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub policy_denials: PolicyDenials,
@@ -62,6 +62,8 @@ pub struct HarmedCalls {
     pub last_s: u64,
     #[serde(default, skip_serializing_if = "is_default")]
     pub rule: Option<PolicyRule>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub cause: Option<Cause>,
 }
 
 impl CallerHealth {
@@ -199,10 +201,11 @@ impl CallerHealth {
             count: 1,
             last_s: self.as_of_s,
             rule: call.rule,
+            cause: call.cause,
         };
         add_group(
             &mut self.totals,
-            HarmedCalls { rule: None, ..group.clone().anonymous() },
+            HarmedCalls { rule: None, cause: None, ..group.clone().anonymous() },
             usize::MAX,
         );
         if let Some(minute) = self.minutes.back_mut() {
@@ -227,8 +230,8 @@ impl HarmedCalls {
     }
 
     fn has_same_cause(&self, other: &Self) -> bool {
-        (self.failure, self.reason, self.rule, &self.feature, &self.client)
-            == (other.failure, other.reason, other.rule, &other.feature, &other.client)
+        (self.failure, self.reason, self.rule, self.cause, &self.feature, &self.client)
+            == (other.failure, other.reason, other.rule, other.cause, &other.feature, &other.client)
     }
 }
 

@@ -5,8 +5,9 @@
 
 use std::fmt;
 
-use leasehold_wire::v1::{Denied, PolicyRule, Reason};
+use leasehold_wire::v1::{DenialCause, Denied, PolicyRule, Reason};
 
+use crate::cause::describe_cause;
 use crate::config::InvalidConfig;
 use crate::rule::{describe_rule, is_eviction};
 
@@ -32,12 +33,14 @@ pub struct Denial {
     /// With [`Reason::BadRequest`]: the name of the invalid field, and the values that it may have.
     pub fault: Option<(String, String)>,
     rule: Option<PolicyRule>,
+    cause: DenialCause,
 }
 
 impl From<Denied> for Denial {
     fn from(denied: Denied) -> Self {
         Self {
             reason: denied.reason(),
+            cause: denied.cause(),
             rule: Some(denied.rule()).filter(|rule| *rule != PolicyRule::Unspecified),
             retry_after_ms: denied.retry_after_ms,
             units_in_use: denied.units_in_use,
@@ -54,6 +57,12 @@ impl Denial {
     #[must_use]
     pub fn rule(&self) -> Option<PolicyRule> {
         self.rule
+    }
+
+    /// What is behind the denial, for people. [`describe_cause`] has its advice.
+    #[must_use]
+    pub fn cause(&self) -> DenialCause {
+        self.cause
     }
 
     /// Whether an operator or the tenant's `max_duration` has taken the call's license back.
@@ -85,6 +94,7 @@ impl Denial {
             units_entitled: 0,
             fault: None,
             rule: None,
+            cause: DenialCause::Unspecified,
         }
     }
 }
@@ -93,12 +103,13 @@ impl fmt::Display for Denial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let rule = self.rule();
         let is_cap = rule == Some(PolicyRule::CapReached);
-        f.write_str(match rule {
-            Some(_) if is_cap && self.retry_after_ms == 0 && self.feature.is_some() => {
-                "this checkout alone exceeds the tenant's cap"
-            }
-            Some(rule) => describe_rule(rule),
-            None => describe_reason(self),
+        let exceeds_cap = is_cap && self.retry_after_ms == 0 && self.feature.is_some();
+        let cause = describe_cause(self.cause).filter(|_| !exceeds_cap);
+        f.write_str(match (cause, rule) {
+            _ if exceeds_cap => "this checkout alone exceeds the tenant's cap",
+            (Some(cause), _) => cause.meaning,
+            (None, Some(rule)) => describe_rule(rule),
+            (None, None) => describe_reason(self),
         })?;
         if let Some(feature) = &self.feature {
             write!(f, ": feature `{feature}`")?;
@@ -118,7 +129,12 @@ impl fmt::Display for Denial {
             write!(f, ", {} of {} units in use", self.units_in_use, self.units_entitled)?;
         }
         if self.units_frozen > 0 {
-            write!(f, ", {} frozen after nodes failed or restarted", self.units_frozen)?;
+            let why = if self.cause == DenialCause::Frozen {
+                ""
+            } else {
+                " after nodes failed or restarted"
+            };
+            write!(f, ", {} frozen{why}", self.units_frozen)?;
         }
         if let Some((field, expected)) = &self.fault {
             write!(f, ": {field}, expected {expected}")?;
@@ -132,18 +148,17 @@ impl fmt::Display for Denial {
         } else if self.reason == Reason::NotEntitled && self.units_entitled == 0 {
             f.write_str("; is its name misspelled? `leasehold set list` shows all features")?;
         }
-        Ok(())
+        cause.map_or(Ok(()), |cause| write!(f, ". {}", cause.advice))
     }
 }
 
 fn describe_reason(denial: &Denial) -> &'static str {
     match denial.reason {
         Reason::Unspecified => "the node gave a reason that this SDK does not know",
-        Reason::Exhausted if denial.is_use_unknown() => "no unit is free here",
         Reason::Exhausted
             if denial.units_in_use.saturating_add(denial.units_frozen) < denial.units_entitled =>
         {
-            "too few units are free"
+            "no unit is free here"
         }
         Reason::Exhausted => "no unit is free",
         Reason::NoEntitlement => "the cluster has no entitlement: install one",

@@ -41,6 +41,7 @@
 //! The client does not stop an engine whose license has expired. The engine may finish the running
 //! phone call, and must start nothing new with that license.
 
+mod cause;
 mod certificate_watch;
 mod check;
 mod client;
@@ -64,6 +65,7 @@ mod task;
 mod trust;
 mod usage;
 
+pub use cause::{CauseText, describe_cause};
 pub use check::{ClusterCheck, UsableFeature};
 pub use client::{CheckoutOptions, Client, ClientStatus};
 pub use config::{
@@ -74,7 +76,7 @@ pub use error::{CheckError, CheckinError, CheckoutError, ConnectError, Denial, U
 pub use guard::{Guard, GuardProbe, GuardState};
 pub use leasehold_transport::PemSource;
 pub use leasehold_types::proof::{InvalidVendorKeys, VendorKeys};
-pub use leasehold_wire::v1::{PolicyRule, Reason};
+pub use leasehold_wire::v1::{DenialCause, PolicyRule, Reason};
 #[doc(hidden)]
 pub use mailbox::{CheckoutResult, CheckoutTicket, ResultSink};
 pub use nodes::unknown_site_warning;

@@ -4,11 +4,14 @@
 //! A count that is not exact is what the nodes have seen, and the true number may differ. Commands
 //! show it as `4?`. An inexact 0 is shown as `?`, because a reader takes any 0 for "none".
 
-use leasehold_wire::v1::{self, CallCount, CallerCondition, DeniedCaller, PolicyRule, Reason};
+use leasehold_client::describe_cause;
+use leasehold_wire::v1::{
+    self, CallCount, CallerCondition, DenialCause, DeniedCaller, PolicyRule, Reason,
+};
 
 use crate::{
-    describe_reason, format_count, format_duration, format_list, is_intended_denial, is_lost_call,
-    policy_rule_name, reason_name,
+    cause_advice, cause_name, describe_reason, format_count, format_duration, format_list,
+    is_intended_denial, is_lost_call, policy_rule_name, reason_name,
 };
 
 /// The footnote of a table that has an inexact count.
@@ -160,6 +163,11 @@ pub fn harmed_calls_rule(group: &v1::HarmedCalls) -> PolicyRule {
     PolicyRule::try_from(group.rule.cast_signed()).unwrap_or_default()
 }
 
+#[must_use]
+pub fn harmed_calls_cause(group: &v1::HarmedCalls) -> DenialCause {
+    DenialCause::try_from(group.cause.cast_signed()).unwrap_or_default()
+}
+
 /// What the policy has done to a group of callers, and what an operator can do.
 fn policy_cause_and_advice(group: &v1::HarmedCalls) -> Option<(&'static str, &'static str)> {
     const CORRECT: &str = "Correct the policy or the engines. `leasehold policy apply --revision N` restores an earlier policy.";
@@ -170,20 +178,19 @@ fn policy_cause_and_advice(group: &v1::HarmedCalls) -> Option<(&'static str, &'s
         PolicyRule::FeatureNotAllowed => {
             ("the policy does not allow the tenant this feature", CORRECT)
         }
-        PolicyRule::CapReached => (
-            "a failed node holds a part of the tenant's cap",
-            "Start or fence that node. `soft_caps` in the policy prevents this.",
-        ),
         PolicyRule::ReservedForOthers => (
             "the policy reserves all units that are left for other tenants",
             "Reserve fewer units, or start the nodes that have failed.",
         ),
-        PolicyRule::Unspecified | PolicyRule::Evicted | PolicyRule::TooOld => return None,
+        PolicyRule::Unspecified
+        | PolicyRule::CapReached
+        | PolicyRule::Evicted
+        | PolicyRule::TooOld => return None,
     })
 }
 
 /// A group of calls with its feature, client and reason, such as `2 callers went without asr.tier1
-/// (client ivr-2): no unit is free (EXHAUSTED)`.
+/// (client ivr-2): all units are in use (EXHAUSTED)`.
 #[must_use]
 pub fn describe_harmed_calls(group: &v1::HarmedCalls) -> String {
     let harm = describe_harm(group.has_lost_license, group.count, &group.feature);
@@ -191,10 +198,12 @@ pub fn describe_harmed_calls(group: &v1::HarmedCalls) -> String {
         "" => String::new(),
         client => format!(" (client {client})"),
     };
-    if let Some(((cause, _), rule)) =
-        policy_cause_and_advice(group).zip(policy_rule_name(harmed_calls_rule(group)))
-    {
-        return format!("{harm}{client}: {cause} ({rule})");
+    let meaning = describe_cause(harmed_calls_cause(group)).map(|cause| cause.meaning);
+    let meaning = meaning.or(policy_cause_and_advice(group).map(|(meaning, _)| meaning));
+    let code =
+        policy_rule_name(harmed_calls_rule(group)).or(harmed_calls_reason(group).map(reason_name));
+    if let Some((meaning, code)) = meaning.zip(code) {
+        return format!("{harm}{client}: {meaning} ({code})");
     }
     let cause = match harmed_calls_reason(group) {
         // The SDK's text for this reason ends with a hint for the engine's developer.
@@ -211,16 +220,18 @@ pub fn describe_harmed_calls(group: &v1::HarmedCalls) -> String {
     format!("{harm}{client}: {cause}")
 }
 
-/// What an operator can do if no unit of a feature is free.
-pub const EXHAUSTED_ADVICE: &str = "Check whether an engine holds units for longer than a call \
-                                    lasts. If all are real calls, activate a backup set, or buy \
-                                    more units.";
-
 /// What an operator can do for a group of calls.
 #[must_use]
 pub fn harmed_calls_advice(group: &v1::HarmedCalls) -> &'static str {
     if !group.rejection.is_empty() {
         return "Give these engines a new certificate, unless you have revoked theirs on purpose.";
+    }
+    if let Some(cause) = describe_cause(harmed_calls_cause(group)) {
+        return if harmed_calls_rule(group) == PolicyRule::CapReached {
+            "They become free by themselves, usually within a minute. `soft_caps` in the policy bridges that time."
+        } else {
+            cause.advice
+        };
     }
     if let Some((_, advice)) = policy_cause_and_advice(group) {
         return advice;
@@ -229,22 +240,19 @@ pub fn harmed_calls_advice(group: &v1::HarmedCalls) -> &'static str {
         return "Check whether the client's engines hang, or can't reach the nodes.";
     };
     match reason {
-        Reason::Exhausted => EXHAUSTED_ADVICE,
+        Reason::Exhausted => "See the denials, and the calls that hold the units.",
         Reason::NoEntitlement => "Install the entitlement from your vendor.",
         Reason::NotEntitled => {
             "Check the feature's name in the engine, and which sites may use its license sets. If \
              no set has the feature, buy it."
         }
         Reason::Quota => "Check whether the client leaks units. If not, raise its limit.",
-        Reason::ContractEnded => "Renew the contract, and install the new entitlement.",
+        Reason::ContractEnded => cause_advice(DenialCause::ContractEnded),
         Reason::MaintenanceEnded => {
             "Roll the engines back to an older build, or renew the software maintenance."
         }
         Reason::ContactLapsed => "Repair the connection to the vendor, and send a report.",
-        Reason::CutOff | Reason::NotReady => {
-            "Check that a majority of the nodes run and can reach each other, and that the engines \
-             can reach the nodes of other sites."
-        }
+        Reason::CutOff | Reason::NotReady => cause_advice(DenialCause::NoLeader),
         Reason::Draining | Reason::Quarantined => {
             "The engines asked only nodes that were stopping, drained or fenced. Check that they \
              know and can reach other nodes."
@@ -263,7 +271,7 @@ pub fn harmed_calls_advice(group: &v1::HarmedCalls) -> &'static str {
     }
 }
 
-/// The reason in a list of denials or lost calls, such as `EXHAUSTED (3 times)` or `evicted`.
+/// The reason in a list of denials or lost calls, such as `EXHAUSTED: frozen (3 times)` or `evicted`.
 #[must_use]
 pub fn describe_last_answer(call: &v1::DeniedCheckout) -> String {
     if !call.rejection.is_empty() {
@@ -277,6 +285,20 @@ pub fn describe_last_answer(call: &v1::DeniedCheckout) -> String {
         }
         (None, Reason::Unspecified, _) => return "no node reached".to_owned(),
         (None, reason, _) => reason_name(reason),
+    };
+    let cause = match (call.cause(), cause_name(call.cause())) {
+        // The other causes would only repeat the reason or the rule.
+        (
+            DenialCause::AllInUse
+            | DenialCause::TooFew
+            | DenialCause::Frozen
+            | DenialCause::NoLeader,
+            Some(name),
+        ) => {
+            let reason = reason_name(call.reason());
+            format!("{reason}: {}", name.replace('_', " "))
+        }
+        _ => cause,
     };
     if call.times > 1 { format!("{cause} ({} times)", call.times) } else { cause }
 }

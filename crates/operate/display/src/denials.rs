@@ -2,15 +2,45 @@
 //! makes for a phone call. The texts say why a node denies it, when a unit is expected to be free,
 //! and what became of the caller. The commands `denials` and `explain` and the dashboard use them.
 
-use leasehold_client::Denial;
-use leasehold_wire::v1::{self, DeniedCaller, Expectation, PolicyRule, SetObstacle};
+use std::collections::BTreeSet;
 
-use crate::format_duration;
+use leasehold_client::{Denial, describe_cause};
+use leasehold_wire::v1::{self, DenialCause, DeniedCaller, Expectation, PolicyRule, SetObstacle};
+
+use crate::{format_duration, to_sentence};
 
 /// What a denial reason means, in the same words that the client library gives to engines.
 #[must_use]
 pub fn describe_reason(reason: v1::Reason) -> String {
     Denial::from(v1::Denied { reason: reason.into(), ..v1::Denied::default() }).to_string()
+}
+
+/// A denial's cause as a stable JSON value, such as `all_in_use`.
+#[must_use]
+pub fn cause_name(cause: DenialCause) -> Option<&'static str> {
+    describe_cause(cause).map(|cause| cause.name)
+}
+
+/// What helps against a cause. Empty if it is not known.
+#[must_use]
+pub fn cause_advice(cause: DenialCause) -> &'static str {
+    describe_cause(cause).map_or("", |cause| cause.advice)
+}
+
+/// One sentence with advice for each cause that has left a caller of the list without a license.
+pub fn describe_causes(denials: &[v1::DeniedCheckout]) -> impl Iterator<Item = String> {
+    let unserved = denials.iter().filter(|row| row.caller() != DeniedCaller::GotItLater);
+    let causes = BTreeSet::from_iter(unserved.map(v1::DeniedCheckout::cause));
+    let causes = causes.into_iter().filter_map(describe_cause);
+    causes.map(|cause| format!("{} {}", to_sentence(cause.meaning), cause.advice))
+}
+
+/// The units of a denial's moment, such as `3 of 4, 1 frozen`. `None`: the node did not know them.
+#[must_use]
+pub fn describe_denied_units(row: &v1::DeniedCheckout) -> Option<String> {
+    let v1::DeniedCheckout { units_in_use, units_frozen, units_entitled, .. } = row;
+    let frozen = if *units_frozen > 0 { format!(", {units_frozen} frozen") } else { String::new() };
+    (*units_entitled > 0).then(|| format!("{units_in_use} of {units_entitled}{frozen}"))
 }
 
 /// The rule that has caused a denial, as a stable JSON value, such as `cap_reached`.
@@ -47,6 +77,11 @@ pub fn is_lockout(rule: PolicyRule) -> bool {
 #[must_use]
 pub fn describe_dry_run_denial(dry_run: &v1::SiteOutlook) -> String {
     let tenant = &dry_run.tenant;
+    if let Some(cause) =
+        describe_cause(dry_run.cause()).filter(|_| dry_run.cause() != DenialCause::Cap)
+    {
+        return cause.meaning.to_owned();
+    }
     match dry_run.rule() {
         PolicyRule::CapReached => format!("the checkout would exceed the `cap` of tenant {tenant}"),
         PolicyRule::TenantNotAllowed if tenant == "default" => {

@@ -11,6 +11,7 @@ mod callers;
 mod denials;
 mod diagnostics;
 mod events;
+mod exchanges;
 mod format;
 mod isolation;
 mod node_names;
@@ -21,20 +22,22 @@ pub use audit::{
     audit_result_name, audit_user_label, describe_audit_action, describe_audit_result,
 };
 pub use callers::{
-    DenialTotals, EXHAUSTED_ADVICE, INEXACT_COUNT_NOTE, SILENT_ENGINES_ADVICE, UNLISTED_CALLS_NOTE,
+    DenialTotals, INEXACT_COUNT_NOTE, SILENT_ENGINES_ADVICE, UNLISTED_CALLS_NOTE,
     caller_condition_name, describe_caller_window, describe_harmed_calls, describe_last_answer,
     describe_lockout, describe_outage, describe_present_outage, describe_recent_callers,
     format_call_count, format_engine_instance, format_seconds, harmed_calls_advice,
-    harmed_calls_reason, harmed_calls_rule, history_lost_calls, history_went_without,
-    known_call_count,
+    harmed_calls_cause, harmed_calls_reason, harmed_calls_rule, history_lost_calls,
+    history_went_without, known_call_count,
 };
 pub use denials::{
-    denied_caller_name, describe_denied_caller, describe_dry_run_denial, describe_dry_run_tenant,
-    describe_expectation, describe_obstacle, describe_reason, is_intended_denial, is_lockout,
-    is_lost_call, policy_rule_name, reason_name,
+    cause_advice, cause_name, denied_caller_name, describe_causes, describe_denied_caller,
+    describe_denied_units, describe_dry_run_denial, describe_dry_run_tenant, describe_expectation,
+    describe_obstacle, describe_reason, is_intended_denial, is_lockout, is_lost_call,
+    policy_rule_name, reason_name,
 };
 pub use diagnostics::{diagnostic_result_name, diagnostic_step_label, diagnostic_step_name};
 pub use events::{FailoverEvent, describe_event};
+pub use exchanges::{describe_failed_exchange, is_accepted, requested_report_result};
 pub use format::{
     configured_time_zone, format_count, format_distinct_minute, format_duration, format_enum_name,
     format_list, format_local_minute, format_local_time, format_rough_duration, format_some,

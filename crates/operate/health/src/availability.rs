@@ -25,6 +25,10 @@ pub struct FeatureAvailability {
     /// The sites (data centers) where the feature has run out: no pool that the site may use has a
     /// free unit. Pools for other sites may still have some.
     pub exhausted_sites: Vec<String>,
+    /// The contracts of all sets that could grant the feature have ended.
+    pub has_ended: bool,
+    /// The sites for which that is so.
+    pub ended_sites: Vec<String>,
     /// Units of backup sets (spare licenses for the outage of a site) that are not active.
     pub on_standby: u64,
 }
@@ -46,15 +50,24 @@ impl FeatureAvailability {
     pub(crate) fn from_pools(pools: &[&v1::PoolStatus], status: &v1::StatusResponse) -> Self {
         let granting_sites =
             status.sites.iter().filter(|site| site.live_nodes > 0 && !site.drained);
-        // `max` is `None` at a site that may use none of the pools. Such a site is not exhausted.
-        // A brief status names no sites if all pools have free units, which has the same result.
-        let exhausted_sites = granting_sites.map(|site| &site.name).filter(|site| {
-            let usable = pools.iter().filter(|pool| pool.usable_at.contains(site));
-            usable.map(|pool| free_units(pool, status)).max() == Some(0)
-        });
-        let mut availability =
-            Self { exhausted_sites: exhausted_sites.cloned().collect(), ..Self::default() };
+        let mut availability = Self::default();
+        let has_ended =
+            |pool: &v1::PoolStatus| pool.withheld_reason == v1::Reason::ContractEnded as u32;
+        // A brief status names no sites if all pools have free units, so none is exhausted then.
+        for site in granting_sites.map(|site| &site.name) {
+            let mut usable = pools.iter().filter(|pool| pool.usable_at.contains(site));
+            let in_force = usable.clone().filter(|pool| pool.withheld_reason == 0);
+            match in_force.map(|pool| free_units(pool, status)).max() {
+                Some(0) => availability.exhausted_sites.push(site.clone()),
+                None if usable.any(|pool| has_ended(pool)) => {
+                    availability.ended_sites.push(site.clone())
+                }
+                Some(_) | None => {}
+            }
+        }
         pools.iter().for_each(|pool| availability.add_pool(pool, free_units(pool, status)));
+        availability.has_ended =
+            availability.entitled == 0 && pools.iter().any(|pool| has_ended(pool));
         availability
     }
 

@@ -2,7 +2,7 @@
 
 use leasehold_display::{
     SiteState, describe_isolated_service, describe_lockout, describe_present_outage,
-    describe_recent_callers, format_list, to_sentence,
+    describe_recent_callers, format_list, format_some, to_sentence,
 };
 use leasehold_wire::v1::{self, CallerCondition, LeaseState};
 
@@ -118,13 +118,14 @@ impl ClusterOverview {
             count if count > 2 && count == granting_site_count => format!(" at all {count} sites"),
             _ => String::new(),
         };
-        let unavailable_features =
-            self.features.iter().filter_map(|(name, feature)| match &feature.exhausted_sites[..] {
-                _ if feature.is_exhausted() => Some(name.clone()),
-                [] => None,
-                sites => Some(format!("{name} at {}", format_list(sites))),
-            });
-        match format_list(unavailable_features).as_str() {
+        let unavailable_features = self.features.iter().filter_map(|(name, feature)| {
+            match format_list(feature.exhausted_sites.iter().chain(&feature.ended_sites)).as_str() {
+                _ if feature.is_exhausted() || feature.has_ended => Some(name.clone()),
+                "" => None,
+                sites => Some(format!("{name} at {sites}")),
+            }
+        });
+        match format_some(unavailable_features).as_str() {
             "" if granting_site_count == sites.len() => (Grade::Good, at_sites),
             "" => (Grade::Warn, at_sites),
             features => (Grade::Bad, format!("{at_sites}, except for {features}")),
@@ -220,11 +221,28 @@ mod tests {
         status.pools.push(v1::PoolStatus { in_use: 5, usable_at, ..status.pools[0].clone() });
     }
 
+    fn end_contract_of_tts(status: &mut v1::StatusResponse) {
+        let withheld_reason = v1::Reason::ContractEnded as u32;
+        status.pools.push(v1::PoolStatus {
+            feature: "tts".to_owned(),
+            withheld_reason,
+            ..status.pools[0].clone()
+        });
+    }
+
+    fn end_contract_of_west(status: &mut v1::StatusResponse) {
+        exhaust_west_set(status);
+        (status.pools[2].in_use, status.pools[2].withheld_reason) =
+            (0, v1::Reason::ContractEnded as u32);
+    }
+
     #[test]
     fn the_verdict_is_good_only_if_calls_get_licenses_everywhere() {
         type Change = fn(&mut v1::StatusResponse);
         // A change to a healthy status, and the expected grade and end of the verdict.
-        let cases: [(Change, Grade, &str); 10] = [
+        let cases: [(Change, Grade, &str); 12] = [
+            (end_contract_of_tts, Grade::Bad, "except for tts."),
+            (end_contract_of_west, Grade::Bad, "except for cpa at west."),
             (move_calls_to_west, Grade::Warn, "Site east is down, and its calls run at west."),
             (
                 |status| (status.cluster_wide, status.pools[0].lent) = (true, 5),

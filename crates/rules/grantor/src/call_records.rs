@@ -163,6 +163,7 @@ impl Observations {
             tenant: TenantId::NONE,
             rule: None,
             is_below_limit: false,
+            cause: None,
             is_abandoned: false,
             silent_process: None,
         }

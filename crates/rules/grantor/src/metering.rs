@@ -230,7 +230,7 @@ impl Grantor {
             return;
         }
         counters.denied += 1;
-        let counter = if denial.is_by_failure {
+        let counter = if denial.is_by_failure() {
             // Such a denial shows no need for more licenses.
             Some(UsageCounter::DeniedByFailure)
         } else {

@@ -74,22 +74,18 @@ impl Grantor {
                 let call =
                     self.observed.new_call(now, CallFailure::Denied, request.into(), engine, lines);
                 let unix_ms = call.unix_ms.saturating_sub_unsigned(age_ms);
-                // A report names no tenant and no rule, but its denial does.
-                let denied = self
-                    .observed
-                    .recent_calls
-                    .get(call.failure, call.key)
-                    .map_or(&call, Arc::as_ref);
-                let CallRecord { tenant, rule, is_below_limit, .. } = *denied;
-                let call = CallRecord {
-                    reason,
-                    unix_ms,
-                    denial_count: 0,
-                    tenant,
-                    rule,
-                    is_below_limit,
-                    ..call
+                // A report has only the reason, but its denial has the tenant, the cause and the figures.
+                let call = match self.observed.recent_calls.get(call.failure, call.key) {
+                    Some(denied) if denied.reason == reason => {
+                        CallRecord { outcome: call.outcome, ..CallRecord::clone(denied) }
+                    }
+                    denied => CallRecord {
+                        tenant: denied.map_or(call.tenant, |denied| denied.tenant),
+                        cause: reason.and_then(DenialKind::cause),
+                        ..call
+                    },
                 };
+                let call = CallRecord { reason, unix_ms, denial_count: 0, ..call };
                 self.observed.log_failure(now, call, Evidence::Reported { age_ms });
             }
             ReportedFailure::Lapsed { receipt, replacement, reason, age_ms } => {
@@ -318,8 +314,9 @@ impl Grantor {
             units_entitled: denial.units_entitled,
             tenant: denial.tenant,
             rule: denial.rule,
+            cause: denial.cause,
             is_below_limit: denial.rule.is_some()
-                && (denial.is_by_failure || self.catalog.is_all_reserved(denial)),
+                && (denial.is_by_failure() || self.catalog.is_all_reserved(denial)),
             ..self.observed.new_call(now, CallFailure::Denied, key, engine, lines)
         };
         match self.observed.denial_repeats.classify(now.steady, key, denial.reason) {

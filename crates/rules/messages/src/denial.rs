@@ -32,9 +32,34 @@ pub struct Denial {
     pub rule: Option<PolicyRule>,
     /// The tenant of the request, for operators.
     pub tenant: TenantId,
-    /// A failed node holds units of the feature. Their calls may have ended, so the denial does not show
-    /// that the licenses are too few.
-    pub is_by_failure: bool,
+    /// `None`: the reason or the rule says all that is known.
+    pub cause: Option<Cause>,
+}
+
+/// What is behind a denial. The denying node decides it, and all else only passes it on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Cause {
+    AllInUse,
+    /// Some units are unused, but fewer than the request wants.
+    TooFew,
+    /// A failed node holds the missing units, or that part of the cap. Its calls may have ended, so the denial
+    /// does not show that the licenses are too few.
+    Frozen,
+    Cap,
+    ContractEnded,
+    NoLeader,
+}
+
+impl Cause {
+    /// Why a request can't get `wanted` units. `None`: enough are idle, but not at this node.
+    #[must_use]
+    pub fn of_shortage(wanted: u64, in_use: u64, frozen: u64, entitled: u64) -> Option<Self> {
+        match entitled.saturating_sub(in_use) {
+            unused if unused >= wanted => (frozen > 0).then_some(Self::Frozen),
+            0 => (in_use > 0).then_some(Self::AllInUse),
+            _ => Some(Self::TooFew),
+        }
+    }
 }
 
 /// A field of a request that is outside its limits.
@@ -133,6 +158,13 @@ impl DenialKind {
         matches!(self, Self::CutOff | Self::Draining | Self::Quarantined | Self::NotReady)
     }
 
+    /// The cause that the reason shows by itself.
+    #[must_use]
+    pub fn cause(self) -> Option<Cause> {
+        let ended = (self == Self::ContractEnded).then_some(Cause::ContractEnded);
+        ended.or((self == Self::CutOff).then_some(Cause::NoLeader))
+    }
+
     /// The usage counter for denials with this reason, if they show demand.
     pub fn usage_counter(self) -> Option<UsageCounter> {
         self.properties().counter
@@ -140,6 +172,11 @@ impl DenialKind {
 }
 
 impl Denial {
+    #[must_use]
+    pub fn is_by_failure(&self) -> bool {
+        self.cause == Some(Cause::Frozen)
+    }
+
     #[must_use]
     pub fn idle_units(&self) -> u64 {
         self.units_entitled.saturating_sub(self.units_in_use.saturating_add(self.units_frozen))
@@ -176,7 +213,7 @@ impl From<DenialKind> for Denial {
             invalid_field: None,
             rule: None,
             tenant: TenantId::NONE,
-            is_by_failure: false,
+            cause: reason.cause(),
         }
     }
 }
@@ -190,7 +227,8 @@ impl From<PolicyRule> for Denial {
             PolicyRule::ReservedForOthers => DenialKind::Exhausted,
             PolicyRule::Evicted | PolicyRule::TooOld => DenialKind::ReceiptExpired,
         };
-        Self { rule: Some(rule), ..reason.into() }
+        let cause = (rule == PolicyRule::CapReached).then_some(Cause::Cap);
+        Self { rule: Some(rule), cause, ..reason.into() }
     }
 }
 

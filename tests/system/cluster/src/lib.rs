@@ -23,6 +23,7 @@ mod cli;
 mod clients;
 mod cluster;
 mod command;
+mod dashboard;
 mod denials;
 mod disk;
 mod engine_log;
@@ -51,6 +52,7 @@ pub use assertions::{
 pub use cli::{CliOutput, run_admin, run_cli, run_engine_cli, run_engine_cli_as, run_offline_cli};
 pub use cluster::Cluster;
 pub use command::{assert_installed, compile_preload_library, run_command};
+pub use dashboard::Dashboard;
 pub use denials::{DenialBound, DenialJudge, RESUMPTION_MS};
 pub use disk::LoopDisk;
 pub use engines::{CallPattern, CheckoutErrorLog, CheckoutWaits, EngineGroup};

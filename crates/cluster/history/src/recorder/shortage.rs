@@ -11,8 +11,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use leasehold_ledger::id::FeatureId;
-use leasehold_messages::DenialKind;
 use leasehold_messages::activity::{CallFailure, CallRecord};
+use leasehold_messages::{Cause, DenialKind};
 use serde::{Deserialize, Serialize};
 
 /// Older calls lose half of their weight in the average after this time, so it follows the day.
@@ -128,7 +128,9 @@ fn unused_units_if_too_few(call: &CallRecord, units: u64, supply: FeatureSupply)
     let exceeds_purchase = call.reason == Some(DenialKind::NotEntitled)
         && call.units_entitled > 0
         && units > supply.bought;
-    let is_about_units = call.reason == Some(DenialKind::Exhausted) || exceeds_purchase;
+    let is_about_units = call.reason == Some(DenialKind::Exhausted)
+        && call.cause != Some(Cause::Frozen)
+        || exceeds_purchase;
     if call.failure != CallFailure::Denied || !is_about_units || supply.bought == 0 {
         return None;
     }
@@ -243,6 +245,7 @@ pub(super) mod tests {
             tenant: leasehold_ledger::id::TenantId::NONE,
             rule: None,
             is_below_limit: false,
+            cause: None,
             is_abandoned: false,
             silent_process: None,
         }

@@ -74,6 +74,8 @@ impl RecorderState {
             from_s.get_or_insert(second);
         } else if let Some(from_s) = from_s.take().filter(|from_s| from_s + MIN_OUTAGE_S <= second)
         {
+            // The calls that stopped nodes left could not move, so their frozen units stand for no call.
+            self.stops.last_ms = 0;
             if self.ended_outages.len() >= MAX_UNSTORED_OUTAGES {
                 self.ended_outages.remove(0);
             }

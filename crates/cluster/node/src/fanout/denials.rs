@@ -14,7 +14,7 @@ use leasehold_wire::v1::{self, DeniedCaller};
 
 use super::{NodeResponses, effective_limit, silent_node_ids, tenant_name};
 use crate::actors::node_context::NodeContext;
-use crate::services::licensing::{wire_reason, wire_rule};
+use crate::services::licensing::{wire_cause, wire_reason, wire_rule};
 
 /// A caller waits for a minute at most. If no verdict has come in twice that time, none will come
 /// until there is a leader.
@@ -147,6 +147,7 @@ fn wire_call(call: &CallRecord, tenant: String, undecided_from_ms: i64) -> v1::D
         rejection: String::new(),
         is_below_limit: call.is_below_limit,
         is_abandoned: call.is_abandoned,
+        cause: wire_cause(call.cause).into(),
     }
 }
 

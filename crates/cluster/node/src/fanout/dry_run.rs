@@ -14,7 +14,7 @@ use leasehold_grantor::{DryRun, DryRunVerdict, SetUnavailableReason};
 use leasehold_ledger::id::{FeatureId, SiteName};
 use leasehold_ledger::usage::UsageCounter;
 use leasehold_ledger::{Ledger, SetState};
-use leasehold_messages::FeatureUnits;
+use leasehold_messages::{Cause, FeatureUnits};
 use leasehold_types::entitlement::{Date, SetKind};
 use leasehold_wire::{parse_field, v1};
 use tonic::Status;
@@ -23,7 +23,7 @@ use super::holders::parse_client_id;
 use super::tenant_limits::TenantLimits;
 use super::{NodeResponses, silent_node_ids, site_of};
 use crate::actors::node_context::NodeContext;
-use crate::services::licensing::{wire_reason, wire_rule};
+use crate::services::licensing::{wire_cause, wire_reason, wire_rule};
 
 /// The response that this node would give to a checkout. "Not granted" with an unspecified reason
 /// means that it depends on the units of other nodes. `None`: the grantor is too busy, or the
@@ -43,11 +43,12 @@ pub(crate) async fn local_response(
         .dry_run(requested, build, client, request.tenant.parse().ok())
         .await
         .ok()?;
-    let (granted, reason, rule) = match answer {
-        DryRunVerdict::Granted => (true, v1::Reason::Unspecified, None),
-        DryRunVerdict::DependsOnOtherNodes => (false, v1::Reason::Unspecified, None),
-        DryRunVerdict::Denied(denial) => (false, wire_reason(denial.reason), denial.rule),
+    let (granted, denial) = match answer {
+        DryRunVerdict::Granted => (true, None),
+        DryRunVerdict::DependsOnOtherNodes => (false, None),
+        DryRunVerdict::Denied(denial) => (false, Some(denial)),
     };
+    let denial = denial.as_ref();
     let sets = sets.into_iter().map(|set| v1::SetOutlook {
         set: set.set.into(),
         units_free: set.free,
@@ -58,8 +59,9 @@ pub(crate) async fn local_response(
         site: site.into(),
         node_id: context.node.0,
         granted,
-        reason: reason.into(),
-        rule: wire_rule(rule).into(),
+        reason: denial.map_or_default(|denial| wire_reason(denial.reason)).into(),
+        rule: wire_rule(denial.and_then(|denial| denial.rule)).into(),
+        cause: wire_cause(denial.and_then(|denial| denial.cause)).into(),
         cap: Some(v1::CapOutlook { units_free: idle_permits, ..v1::CapOutlook::default() }),
         sets: sets.collect(),
         ..v1::SiteOutlook::default()
@@ -170,18 +172,25 @@ fn resolve_undecided(site_result: &mut v1::SiteOutlook, requested: u64) {
     if !has_response || !is_undecided {
         return;
     }
-    let sum = |units: fn(&v1::SetOutlook) -> u64| {
-        site_result.sets.iter().map(units).fold(0, u64::saturating_add)
-    };
+    let usable = || site_result.sets.iter().filter(|set| set.obstacle() == v1::SetObstacle::None);
+    let sum = |units: fn(&v1::SetOutlook) -> u64| usable().map(units).fold(0, u64::saturating_add);
+    let (in_use, entitled) = (sum(|set| set.units_in_use), sum(|set| set.units_entitled));
     let free = sum(|set| set.units_free);
     let reserved = sum(|set| set.units_reserved_for_others);
-    if site_result.cap.as_ref().is_some_and(|cap| cap.units_free < requested) {
+    if let Some(cap) = site_result.cap.as_ref().filter(|cap| cap.units_free < requested) {
+        let is_full = cap.units_in_use.saturating_add(requested) > cap.units;
+        site_result.set_cause(if is_full { v1::DenialCause::Cap } else { v1::DenialCause::Frozen });
         site_result.set_reason(v1::Reason::Quota);
         site_result.set_rule(v1::PolicyRule::CapReached);
     } else if free < requested {
         site_result.set_reason(v1::Reason::Exhausted);
         if free.saturating_add(reserved) >= requested {
             site_result.set_rule(v1::PolicyRule::ReservedForOthers);
+        } else {
+            // This includes the units of a silent node, whose lease has not ended yet.
+            let frozen = [in_use, free, reserved].into_iter().fold(entitled, u64::saturating_sub);
+            site_result
+                .set_cause(wire_cause(Cause::of_shortage(requested, in_use, frozen, entitled)));
         }
     } else {
         site_result.granted = true;

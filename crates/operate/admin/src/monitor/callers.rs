@@ -188,7 +188,16 @@ mod tests {
 
     fn group(failure: CallFailure, client: &str, count: u64) -> HarmedCalls {
         let client = ShortText::from_text_lossy(client);
-        HarmedCalls { failure, reason: None, feature: None, client, count, last_s: 0, rule: None }
+        HarmedCalls {
+            failure,
+            reason: None,
+            feature: None,
+            client,
+            count,
+            last_s: 0,
+            cause: None,
+            rule: None,
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@ use leasehold_ledger::command::Command;
 use leasehold_ledger::{Ledger, RecordedOutage};
 use leasehold_messages::activity::{CallFailure, HEALTH_WINDOW_S, MIN_OUTAGE_S};
 use leasehold_node::actors::node_context::NodeContext;
-use leasehold_node::services::licensing::{wire_reason, wire_rule};
+use leasehold_node::services::licensing::{wire_cause, wire_reason, wire_rule};
 use leasehold_wire::v1::{self, CallerCondition};
 use tonic::{Request, Status};
 
@@ -145,5 +145,6 @@ fn wire_harmed(group: &HarmedCalls) -> v1::HarmedCalls {
         last_unix_s: group.last_s.cast_signed(),
         rejection: String::new(),
         rule: i32::from(wire_rule(group.rule)).unsigned_abs(),
+        cause: i32::from(wire_cause(group.cause)).unsigned_abs(),
     }
 }

@@ -77,10 +77,9 @@ pub(super) fn pool_statuses(
 /// Fills in `usable_at`. If `is_brief`, it skips the features whose pools all have free units.
 pub(super) fn add_usable_sites(ledger: &Ledger, pools: &mut [v1::PoolStatus], is_brief: bool) {
     let specs = ledger.pools().values().map(|pool| &pool.spec);
-    let used_up = specs
-        .clone()
-        .zip(&*pools)
-        .filter(|(_, pool)| pool.in_use + pool.held_back + pool.frozen >= pool.entitled);
+    let used_up = specs.clone().zip(&*pools).filter(|(_, pool)| {
+        pool.withheld_reason != 0 || pool.in_use + pool.held_back + pool.frozen >= pool.entitled
+    });
     let used_up: HashSet<&FeatureId> = used_up.map(|(spec, _)| &spec.feature).collect();
     for (spec, pool) in specs.zip(pools) {
         if !is_brief || used_up.contains(&spec.feature) {

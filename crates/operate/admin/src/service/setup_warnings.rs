@@ -101,7 +101,7 @@ mod tests {
                 SetupReport { unlisted_members: vec![NodeId(1)], ..usual.clone() },
                 "no other running node",
             ),
-            (usual.clone(), SetupReport { unlisted_members: vec![NodeId(3)], ..usual.clone() }, ""),
+            (usual.clone(), SetupReport { unlisted_members: vec![NodeId(3)], ..usual }, ""),
         ] {
             let [first, second] = [first, second]
                 .map(|setup| GrantorReport { setup: Some(setup.into()), ..Default::default() });

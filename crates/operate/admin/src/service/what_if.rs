@@ -58,7 +58,11 @@ pub(crate) fn what_if(
         }
         warnings.extend(fault_tolerance_warning(lost, departure, voters, &remaining));
     } else {
-        warnings.push(no_quorum_warning(scenario));
+        let down =
+            voters.0.iter().filter(|(node, is_up)| !**is_up && !lost.contains(ledger, **node));
+        let down = down.map(|(node, _)| format!("Node {node} is out of service already."));
+        warnings
+            .push(down.fold(no_quorum_warning(scenario), |text, down| format!("{text} {down}")));
         warnings.extend(recovery_advice(scenario, &remaining));
         warnings.extend(stranded_warning(&impacts));
     }

@@ -7,15 +7,23 @@
 
 pub(crate) mod preview;
 
+use std::time::{Duration, Instant};
+
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use leasehold_display::requested_report_result;
 use leasehold_health::ClusterOverview;
 use leasehold_pages::{PageQuery, build_url};
 use leasehold_wire::v1;
-use tonic::Status;
+use leasehold_wire::v1::preview_change_request::Change;
+use tonic::{Response, Status};
 
 use crate::api::InProcessApi;
 use crate::pages::PageContext;
+
+/// Proxies commonly end a request after 30 s.
+const VENDOR_REPLY_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A change to the cluster or to this node. [`OperatorAction::form_fields`] encodes it for a URL or
 /// a form.
@@ -224,8 +232,42 @@ impl OperatorAction {
         Some(overview.node_name(*node))
     }
 
-    /// Sends the request to the admin API. `for_ms` is the duration of a drain or an activation.
-    /// With 0, it lasts until an operator ends it. Returns the warnings of a removal.
+    /// The request of an action that the ledger decides. The preview and the action itself both use it. `for_ms`
+    /// is the duration of a drain or an activation. With 0, it lasts until an operator ends it.
+    fn change(&self, reason: String, for_ms: u64) -> Option<Change> {
+        Some(match self.clone() {
+            Self::Fence { node: node_id, powered_off } => Change::FenceNode(v1::FenceNodeRequest {
+                node_id,
+                powered_off,
+                reason,
+                gone: false,
+            }),
+            Self::Unfence { node: node_id } => {
+                Change::UnfenceNode(v1::UnfenceNodeRequest { node_id, reason })
+            }
+            Self::Remove { node: node_id } => {
+                Change::RemoveNode(v1::RemoveNodeRequest { node_id, reason })
+            }
+            Self::Drain { site } => {
+                Change::DrainSite(v1::DrainSiteRequest { site, for_ms, reason, dry_run: false })
+            }
+            Self::Resume { site } => Change::ResumeSite(v1::ResumeSiteRequest { site, reason }),
+            // `drill` would record the activation as an exercise.
+            Self::Activate { set } => {
+                Change::ActivateSet(v1::ActivateSetRequest { set, for_ms, reason, drill: false })
+            }
+            Self::StandDown { set } => {
+                Change::StandDownSet(v1::StandDownSetRequest { set, reason })
+            }
+            Self::StepDown { .. }
+            | Self::Install { .. }
+            | Self::SyncWithVendor
+            | Self::AcknowledgeOutages { .. }
+            | Self::EndSession { .. } => return None,
+        })
+    }
+
+    /// Sends the request to the admin API. Returns the warnings of a removal.
     async fn send(
         &self,
         api: &InProcessApi,
@@ -234,56 +276,62 @@ impl OperatorAction {
     ) -> Result<Vec<String>, Status> {
         let mut admin = api.admin();
         let mut failover = api.failover();
-        let sent = match self.clone() {
-            Self::Fence { node: node_id, powered_off } => admin
-                .fence_node(v1::FenceNodeRequest { node_id, powered_off, reason, gone: false })
-                .await
-                .map(drop),
-            Self::Unfence { node: node_id } => {
-                admin.unfence_node(v1::UnfenceNodeRequest { node_id, reason }).await.map(drop)
+        match (self.change(reason.clone(), for_ms), self.clone()) {
+            (Some(Change::FenceNode(request)), _) => drop(admin.fence_node(request).await?),
+            (Some(Change::UnfenceNode(request)), _) => drop(admin.unfence_node(request).await?),
+            (Some(Change::RemoveNode(request)), _) => {
+                return Ok(admin.remove_node(request).await?.into_inner().warnings);
             }
-            Self::Remove { node: node_id } => {
-                let removed = admin.remove_node(v1::RemoveNodeRequest { node_id, reason }).await?;
-                return Ok(removed.into_inner().warnings);
+            (Some(Change::DrainSite(request)), _) => drop(failover.drain_site(request).await?),
+            (Some(Change::ResumeSite(request)), _) => drop(failover.resume_site(request).await?),
+            (Some(Change::ActivateSet(request)), _) => drop(failover.activate_set(request).await?),
+            (Some(Change::StandDownSet(request)), _) => {
+                drop(failover.stand_down_set(request).await?)
             }
-            Self::StepDown { node: node_id } => {
-                admin.step_down(v1::StepDownRequest { node_id, reason }).await.map(drop)
+            (_, Self::StepDown { node: node_id }) => {
+                drop(admin.step_down(v1::StepDownRequest { node_id, reason }).await?)
             }
-            Self::Drain { site } => {
-                let request = v1::DrainSiteRequest { site, for_ms, reason, dry_run: false };
-                failover.drain_site(request).await.map(drop)
-            }
-            Self::Resume { site } => {
-                failover.resume_site(v1::ResumeSiteRequest { site, reason }).await.map(drop)
-            }
-            Self::Activate { set } => {
-                // `drill` would record the activation as an exercise.
-                let request = v1::ActivateSetRequest { set, for_ms, reason, drill: false };
-                failover.activate_set(request).await.map(drop)
-            }
-            Self::StandDown { set } => {
-                failover.stand_down_set(v1::StandDownSetRequest { set, reason }).await.map(drop)
-            }
-            Self::Install { file } => {
+            (_, Self::Install { file }) => {
                 let entitlement = decode_upload(&file)?.into();
-                let request = v1::InstallEntitlementRequest { entitlement, reason, force: false };
-                admin.install_entitlement(request).await.map(drop)
+                admin
+                    .install_entitlement(v1::InstallEntitlementRequest {
+                        entitlement,
+                        reason,
+                        force: false,
+                    })
+                    .await?;
             }
-            Self::SyncWithVendor => {
-                api.cloud().ask_vendor(v1::AskVendorRequest { reason }).await.map(drop)
+            (_, Self::SyncWithVendor) => send_report(api, reason).await?,
+            (_, Self::AcknowledgeOutages { up_to }) => {
+                admin.acknowledge_outages(v1::AcknowledgeOutagesRequest { up_to, reason }).await?;
             }
-            Self::AcknowledgeOutages { up_to } => {
-                let request = v1::AcknowledgeOutagesRequest { up_to, reason };
-                admin.acknowledge_outages(request).await.map(drop)
+            (_, Self::EndSession { number }) => {
+                api.dashboard().end_session(v1::EndSessionRequest { number, reason }).await?;
             }
-            Self::EndSession { number } => api
-                .dashboard()
-                .end_session(v1::EndSessionRequest { number, reason })
-                .await
-                .map(drop),
-        };
-        sent.map(|()| Vec::new())
+            _ => return Err(Status::unimplemented("the dashboard has no such change")),
+        }
+        Ok(Vec::new())
     }
+}
+
+/// Succeeds only when the vendor has accepted the report.
+async fn send_report(api: &InProcessApi, reason: String) -> Result<(), Status> {
+    let status = async || {
+        api.cloud().cloud_status(v1::CloudStatusRequest {}).await.map(Response::into_inner)
+    };
+    let before = status().await?;
+    api.cloud().ask_vendor(v1::AskVendorRequest { reason }).await?;
+    let asked_at = Instant::now();
+    while asked_at.elapsed() < VENDOR_REPLY_TIMEOUT {
+        if let Some(result) = requested_report_result(&before, &status().await?) {
+            return result
+                .map_err(|why| Status::unavailable(format!("the report has failed: {why}")));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Err(Status::unavailable(
+        "the vendor has not answered yet. The cluster keeps trying: see the page Vendor",
+    ))
 }
 
 /// Decodes an uploaded file, which forms carry as a field in Base64.

@@ -7,19 +7,14 @@
 //! A *license set* is a bundle of licenses, with a number of units for each feature. A *call* is a
 //! phone call that uses such units.
 
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
-
-use leasehold_display::{format_count, format_duration, format_list};
-use leasehold_pages::{
-    Block, Button, Cell, Form, FormField, Input, Page, ROWS_PER_PAGE, Section, Table, Tone,
-};
-use leasehold_wire::v1::{self, Departure};
+use leasehold_display::format_count;
+use leasehold_pages::{Block, Button, Cell, Form, FormField, Input, Page, Section, Table, Tone};
+use leasehold_wire::v1;
 use tonic::Status;
 
 use super::{OperatorAction, decode_upload};
-use crate::pages::PageContext;
 use crate::pages::people::revocation_blocks;
+use crate::pages::{PageContext, or_dash};
 use crate::view::seconds_cell;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -96,24 +91,23 @@ fn describe_action(action: &OperatorAction) -> &'static str {
     match action {
         OperatorAction::Fence { powered_off: false, .. } => {
             "The node's lease ends. It grants and renews nothing until you unfence it, and keeps its \
-             vote. Its calls move to other nodes."
+             vote."
         }
         OperatorAction::Fence { powered_off: true, .. } => {
-            "You confirm that the machine is off. Its lease ends, and its calls can move to other nodes \
+            "You confirm that the machine is off. Its lease ends, and its units become free for its calls \
              at once. If the machine runs after all, units may be used twice. Units with an unlimited \
              autonomy stay with the node."
         }
         OperatorAction::Unfence { .. } => "The node gets a new lease, and grants licenses again.",
         OperatorAction::Remove { .. } => {
-            "The node leaves the cluster for good, with its vote. Its id is never used again. Its calls \
-             move to other nodes."
+            "The node leaves the cluster for good, with its vote. Its id is never used again."
         }
         OperatorAction::StepDown { .. } => {
             "Another voter becomes the leader, within about a second. The node keeps its vote and keeps \
              granting licenses. No call is affected."
         }
         OperatorAction::Drain { .. } => {
-            "The site grants nothing new. Running calls continue, and new ones use other sites. Backup \
+            "The site grants nothing new. Running calls continue, and engines ask other sites. Backup \
              sets that cover the site become active, unless only operators activate them."
         }
         OperatorAction::Resume { .. } => "The site grants licenses again.",
@@ -146,91 +140,60 @@ async fn preview_effects(
     context: &PageContext,
     action: &OperatorAction,
 ) -> Result<Vec<Block>, Status> {
-    // Asks what would be left without one site or one node. The request names one of the two, and
-    // has `""` or 0 for the other. `Departure::Unspecified` simulates an ordinary failure.
-    let simulate_loss = |site: &str, node_id: u64, departure: Departure| {
-        let request =
-            v1::WhatIfRequest { site: site.to_owned(), node_id, departure: departure.into() };
-        async move {
-            let response = context.api.failover().what_if(request).await?;
-            Ok::<_, Status>(what_if_blocks(context, response.get_ref()))
-        }
-    };
-    match action {
-        OperatorAction::Fence { node, .. } => simulate_loss("", *node, Departure::Fenced).await,
-        OperatorAction::Remove { node } => simulate_loss("", *node, Departure::Removed).await,
-        OperatorAction::Drain { site } => {
-            let introduction = Block::text("If the site's nodes stopped while these calls run:");
-            let loss_blocks = simulate_loss(site, 0, Departure::Unspecified).await?;
-            let access_changes = preview_drain(context, site).await?;
-            Ok([access_changes, introduction].into_iter().chain(loss_blocks).collect())
-        }
-        OperatorAction::Activate { set } | OperatorAction::StandDown { set } => {
-            set_units_blocks(context, set)
-        }
-        OperatorAction::Install { file } => {
-            let request =
-                v1::PreviewEntitlementRequest { entitlement: decode_upload(file)?.into() };
-            let response = context.api.admin().preview_entitlement(request).await?;
-            Ok(entitlement_diff_blocks(context, response.get_ref()))
-        }
-        OperatorAction::AcknowledgeOutages { up_to } => open_outage_blocks(context, *up_to).await,
-        OperatorAction::Unfence { .. }
-        | OperatorAction::StepDown { .. }
-        | OperatorAction::Resume { .. }
-        | OperatorAction::SyncWithVendor => Ok(Vec::new()),
-        OperatorAction::EndSession { number } => revocation_blocks(context, *number).await,
+    if let OperatorAction::AcknowledgeOutages { up_to } = action {
+        return open_outage_blocks(context, *up_to).await;
     }
-}
-
-/// Shows what would be left without a site or a node: whether a quorum remains, and whether the
-/// running calls there would find license units elsewhere.
-pub(crate) fn what_if_blocks(context: &PageContext, response: &v1::WhatIfResponse) -> Vec<Block> {
-    let mut losses: Vec<_> =
-        response.losses.iter().filter(|loss| loss.running > 0 || loss.uncovered > 0).collect();
-    losses.sort_by_key(|loss| Reverse((loss.uncovered, loss.running)));
-    let sum = |field: fn(&v1::Loss) -> u64| {
-        losses.iter().map(|loss| field(loss)).fold(0, u64::saturating_add)
+    if let OperatorAction::EndSession { number } = action {
+        return revocation_blocks(context, *number).await;
+    }
+    let preview = if let OperatorAction::Install { file } = action {
+        let request = v1::PreviewEntitlementRequest { entitlement: decode_upload(file)?.into() };
+        let response = context.api.admin().preview_entitlement(request).await?.into_inner();
+        response.preview.map(|preview| v1::Preview { warnings: response.warnings, ..preview })
+    } else {
+        let Some(change) = action.change(String::new(), 0) else { return Ok(Vec::new()) };
+        let request = v1::PreviewChangeRequest { change: Some(change) };
+        context.api.failover().preview_change(request).await?.into_inner().preview
     };
-    let withheld = response.losses.iter().map(|loss| loss.withheld).fold(0, u64::saturating_add);
-    let has_quorum = response.votes_left >= response.votes_needed;
-    let votes = format!("{} ({} needed)", response.votes_left, response.votes_needed);
-    let facts = Block::Facts(vec![
-        (
-            "Votes left",
-            Cell::from(votes).with_tone(if has_quorum { Tone::Good } else { Tone::Bad }),
-        ),
-        ("Units in calls that must move", sum(|loss| loss.running).into()),
-        ("Units that calls would lack", Cell::from(sum(|loss| loss.uncovered)).warn_if_any()),
-        ("Units that it keeps under an autonomy", withheld.into()),
-        ("Its other units are free after", format_duration(response.frozen_for_ms).into()),
-    ]);
-    let rows = losses.iter().take(ROWS_PER_PAGE).map(|loss| {
-        let uncovered = Cell::from(loss.uncovered).warn_if_any();
-        [
-            (&loss.feature).into(),
-            loss.running.into(),
-            loss.free.into(),
-            loss.backup.into(),
-            uncovered,
-        ]
-    });
-    let headers = ["Feature", "#In calls", "#Free elsewhere", "#In backup sets", "#Not covered"];
-    let table = Table::new("losses", &headers, rows).with_empty_text("No call runs there.");
-    warning_blocks(context, &response.warnings).chain([facts, Block::Table(table)]).collect()
+    Ok(preview_blocks(context, &preview.unwrap_or_default()))
 }
 
-/// Shows which sites would gain or lose the use of a license set.
-async fn preview_drain(context: &PageContext, site: &str) -> Result<Block, Status> {
-    let request =
-        v1::DrainSiteRequest { site: site.to_owned(), dry_run: true, ..Default::default() };
-    let changes = context.api.failover().drain_site(request).await?.into_inner().changes;
-    let rows = changes.iter().map(|change| {
-        let may_use = if change.may_draw { "yes" } else { "no" };
-        [(&change.site).into(), (&change.set).into(), may_use.into()]
-    });
-    let table = Table::new("changes", &["Site", "License set", "May use it afterwards"], rows);
-    Ok(preview_table(context, table.with_empty_text("No site gains or loses a license set.")))
+/// The same result that a command's `--dry-run` prints.
+fn preview_blocks(context: &PageContext, preview: &v1::Preview) -> Vec<Block> {
+    let tone = if preview.is_harmful { Tone::Bad } else { Tone::Plain };
+    let mut blocks = vec![Block::notice(tone, context.sentence(&preview.verdict))];
+    blocks.extend(warning_blocks(context, &preview.warnings));
+    if !preview.capacities.is_empty() {
+        let rows = preview.capacities.iter().map(|row| {
+            let tone = if row.after < row.before { Tone::Warn } else { Tone::Plain };
+            [
+                (&row.site).into(),
+                (&row.feature).into(),
+                row.before.into(),
+                Cell::from(row.after).with_tone(tone),
+            ]
+        });
+        let headers = ["Site", "Feature", "#Units now", "#Afterwards"];
+        blocks.push(preview_table(context, Table::new("capacities", &headers, rows)));
+    }
+    if !preview.differences.is_empty() {
+        let rows = preview.differences.iter().map(|row| {
+            [
+                (&row.subject).into(),
+                (&row.property).into(),
+                or_dash(&row.before),
+                or_dash(&row.after),
+            ]
+        });
+        blocks.push(preview_table(
+            context,
+            Table::new("differences", &["Of", "What", "Now", "Afterwards"], rows),
+        ));
+    }
+    if preview.omitted > 0 {
+        blocks.push(Block::Note(format!("{} more rows are omitted.", preview.omitted)));
+    }
+    blocks
 }
 
 /// Shows the outages up to the number `up_to` that are not acknowledged yet.
@@ -253,56 +216,6 @@ async fn open_outage_blocks(context: &PageContext, up_to: u64) -> Result<Vec<Blo
     Ok(vec![preview_table(context, table)])
 }
 
-/// Shows the units of a license set. The status lists them as *pools*, one for each feature.
-fn set_units_blocks(context: &PageContext, set: &str) -> Result<Vec<Block>, Status> {
-    let pools = || context.overview.status.pools.iter().filter(|pool| pool.set == set);
-    if pools().next().is_none() {
-        return Err(Status::not_found("the entitlement has no such set"));
-    }
-    let in_use = pools().map(|pool| pool.in_use).fold(0, u64::saturating_add);
-    let units = format_list(pools().map(|pool| format!("{} {}", pool.entitled, pool.feature)));
-    Ok(vec![Block::Facts(vec![("Units of the set", units.into()), ("In use now", in_use.into())])])
-}
-
-/// Shows how a new entitlement (the vendor's signed list of license sets) differs from the
-/// installed one.
-fn entitlement_diff_blocks(
-    context: &PageContext,
-    response: &v1::PreviewEntitlementResponse,
-) -> Vec<Block> {
-    // Maps a set's name and one of its properties to the values before and after.
-    let mut values: BTreeMap<(&str, String), [Option<String>; 2]> = BTreeMap::new();
-    for (before_or_after, sets) in [&response.before, &response.after].into_iter().enumerate() {
-        for set in sets {
-            let days = [
-                ("contract starts", &set.contract_start),
-                ("contract ends", &set.contract_end),
-                ("maintenance ends", &set.maintenance_until),
-            ];
-            let days = days.map(|(property, day)| (property.to_owned(), day.clone()));
-            let units = set
-                .features
-                .iter()
-                .map(|entry| (format!("units of {}", entry.feature), entry.units.to_string()));
-            for (property, value) in days.into_iter().chain(units) {
-                values.entry((&set.name, property)).or_default()[before_or_after] = Some(value);
-            }
-        }
-    }
-    let changed = values.into_iter().filter(|(_, [before, after])| before != after);
-    let rows = changed.map(|((set, property), [before, after])| {
-        [set.into(), property.into(), before.into(), after.into()]
-    });
-    let table = Table::new("differences", &["Set", "What", "Now", "Afterwards"], rows);
-    let serial = Block::Facts(vec![(
-        "Signed by your vendor for this cluster, with serial",
-        response.serial.into(),
-    )]);
-    warning_blocks(context, &response.warnings)
-        .chain([serial, Block::Table(table.with_empty_text("No unit and no date changes."))])
-        .collect()
-}
-
 /// After a failed attempt, the query is the posted form. Its CSRF token must not get into the links
 /// that sort a table.
 fn preview_table(context: &PageContext, table: Table) -> Block {
@@ -311,6 +224,9 @@ fn preview_table(context: &PageContext, table: Table) -> Block {
     Block::Table(table.apply_query(&query))
 }
 
-fn warning_blocks(context: &PageContext, texts: &[String]) -> impl Iterator<Item = Block> {
+pub(crate) fn warning_blocks(
+    context: &PageContext,
+    texts: &[String],
+) -> impl Iterator<Item = Block> {
     texts.iter().map(|text| Block::notice(Tone::Warn, context.sentence(text)))
 }

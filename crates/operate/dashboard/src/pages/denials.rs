@@ -3,9 +3,9 @@
 //! site. The commands `leasehold denials` and `leasehold explain` show the same.
 
 use leasehold_display::{
-    DenialTotals, describe_denied_caller, describe_dry_run_denial, describe_dry_run_tenant,
-    describe_expectation, describe_last_answer, describe_obstacle, format_list, is_intended_denial,
-    is_lost_call, reason_name, to_sentence,
+    DenialTotals, cause_advice, describe_causes, describe_denied_caller, describe_denied_units,
+    describe_dry_run_denial, describe_dry_run_tenant, describe_expectation, describe_last_answer,
+    describe_obstacle, format_list, is_intended_denial, is_lost_call, reason_name, to_sentence,
 };
 use leasehold_pages::{Block, Cell, ConcernView, FormField, Input, Page, Section, Table, Tone};
 use leasehold_wire::v1::{self, DeniedCaller};
@@ -128,7 +128,7 @@ fn site_verdict(dry_run: &v1::SiteOutlook) -> ConcernView {
     ConcernView::new(
         Tone::Bad,
         format!("At {site}, the checkout is denied as {name}: {meaning}."),
-        expected,
+        format!("{expected} {}", cause_advice(dry_run.cause())).trim(),
     )
 }
 
@@ -140,6 +140,7 @@ async fn list_sections(context: &PageContext) -> Result<Vec<Section>, Status> {
     let response = context.api.engines().list_denials(request).await?.into_inner();
     let totals = total_blocks(DenialTotals::new(&response, MAX_DENIALS_SHOWN));
     let totals = context.silent_nodes_notice(&response.silent_nodes).into_iter().chain(totals);
+    let totals = totals.chain(describe_causes(&response.denials).map(Block::text));
 
     let (lost, ended): (Vec<_>, Vec<_>) =
         response.lost_calls.iter().rev().partition(|call| is_lost_call(call));
@@ -209,7 +210,6 @@ fn total_blocks(totals: DenialTotals) -> Vec<Block> {
 
 fn denial_row(context: &PageContext, denied: &v1::DeniedCheckout) -> [Cell; 8] {
     let requested = denied.wanted.iter().map(|item| format!("{} {}", item.units, item.feature));
-    let in_use = format!("{} of {}", denied.units_in_use, denied.units_entitled);
     let outcome = describe_denied_caller(denied.caller(), Some(denied.got_it_after_ms));
     let outcome = if is_intended_denial(denied) && denied.caller() != DeniedCaller::GotItLater {
         Cell::from("denied by policy")
@@ -224,7 +224,7 @@ fn denial_row(context: &PageContext, denied: &v1::DeniedCheckout) -> [Cell; 8] {
         or_dash(&denied.address),
         format_list(requested).into(),
         describe_last_answer(denied).into(),
-        (denied.units_entitled > 0).then_some(in_use).into(),
+        describe_denied_units(denied).into(),
         context.node_cell(denied.node_id),
         outcome,
     ]

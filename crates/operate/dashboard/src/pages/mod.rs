@@ -22,6 +22,7 @@ mod tenants;
 mod time_range;
 mod usage;
 mod vendor;
+mod what_if;
 
 use std::sync::Arc;
 
@@ -227,6 +228,6 @@ fn feature_cell(name: &str) -> Cell {
 }
 
 /// A text, or a dash if it is empty.
-fn or_dash(text: &str) -> Cell {
+pub(crate) fn or_dash(text: &str) -> Cell {
     Some(text).filter(|text| !text.is_empty()).into()
 }

@@ -14,9 +14,9 @@ use leasehold_pages::{Block, Cell, FormField, Input, Page, Section, Table, Tone}
 use leasehold_wire::v1::{self, SetKind, SetState};
 use tonic::Status;
 
+use super::what_if::what_if_blocks;
 use super::{PageContext, or_dash};
 use crate::changes::OperatorAction;
-use crate::changes::preview::what_if_blocks;
 use crate::view::{result_section, time_ago_cell};
 
 pub(super) async fn page(context: &PageContext) -> Page {
@@ -117,7 +117,7 @@ async fn site_failure_blocks(context: &PageContext) -> Result<Vec<Block>, Status
         let request =
             v1::WhatIfRequest { site: selected_site.to_owned(), ..v1::WhatIfRequest::default() };
         let response = context.api.failover().what_if(request).await?.into_inner();
-        blocks.extend(what_if_blocks(context, &response));
+        blocks.extend(what_if_blocks(context, selected_site, &response));
     }
     Ok(blocks)
 }

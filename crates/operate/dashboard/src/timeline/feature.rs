@@ -22,7 +22,8 @@ pub(super) fn steps(overview: &ClusterOverview, feature: &str, events: &[v1::Eve
     let named: Vec<_> = relevant.map(|event| (event, event.set.as_str())).collect();
 
     let subject = Subject::Feature(feature.to_owned());
-    let harmed = overview.callers.harmed.iter().filter(|group| harm_subject(group) == subject);
+    let harmed =
+        overview.callers.harmed.iter().filter(|group| harm_subject(overview, group) == subject);
     let denied_s = harmed.map(|group| group.last_unix_s).max();
     // The caller's time has whole seconds.
     let is_earlier = |unix_ms: i64| denied_s.is_none_or(|denied_s| unix_ms / 1_000 <= denied_s);

@@ -3,12 +3,15 @@
 //!
 //! The node judges the callers' condition, so these concerns agree with the alerts.
 
+use std::collections::BTreeSet;
+
 use leasehold_display::{
     SILENT_ENGINES_ADVICE, describe_caller_window, describe_harmed_calls,
     describe_isolation_limits, describe_lockout, describe_outage, describe_present_outage,
-    describe_recent_callers, format_count, harmed_calls_advice, to_sentence,
+    describe_recent_callers, format_count, format_some, harmed_calls_advice, harmed_calls_cause,
+    to_sentence,
 };
-use leasehold_wire::v1::{self, CallerCondition};
+use leasehold_wire::v1::{self, CallerCondition, DenialCause, LeaseState};
 
 use crate::{ClusterOverview, Concern, Grade, NextStep, Subject};
 
@@ -41,20 +44,20 @@ pub(crate) fn recent_concerns(overview: &ClusterOverview) -> Vec<(Subject, Conce
             )];
         }
     };
-    let is_worst_lost = callers.harmed.first().is_some_and(|worst| worst.has_lost_license);
+    let harmed = merge_shared_causes(&callers.harmed);
+    let is_worst_lost = harmed.first().is_some_and(|worst| worst.has_lost_license);
     for has_lost_license in [is_worst_lost, !is_worst_lost] {
         let (code, label, step) = if has_lost_license {
             ("calls_lost", "Lost calls", NextStep::SeeLostCalls)
         } else {
             ("callers_denied", "Denials", NextStep::SeeDenials)
         };
-        let mut groups =
-            callers.harmed.iter().filter(|group| group.has_lost_license == has_lost_license);
+        let mut groups = harmed.iter().filter(|group| group.has_lost_license == has_lost_license);
         for group in groups.by_ref().take(MAX_SHOWN) {
             let last_at = overview.format_time(group.last_unix_s.saturating_mul(1_000));
             let what = format!("{} Last counted at {last_at}.", harm_sentence(callers, group));
             let concern = Concern::new(code, grade, what, harmed_calls_advice(group));
-            concerns.push((harm_subject(group), concern.with_steps([step.clone()])));
+            concerns.push((harm_subject(overview, group), concern.with_steps([step.clone()])));
         }
         if groups.next().is_some() {
             let what = format!("{label} have more causes than these {MAX_SHOWN}.");
@@ -88,16 +91,56 @@ fn expiry_concern(callers: &v1::CallerStatus) -> Option<Concern> {
     Some(concern.with_steps([NextStep::SeeDenials]))
 }
 
-/// Callers who found a feature exhausted belong to that incident. Lost calls always get their own.
-pub fn harm_subject(group: &v1::HarmedCalls) -> Subject {
+/// A failure or an ended contract denies all features and clients alike, so its callers make one group.
+fn merge_shared_causes(groups: &[v1::HarmedCalls]) -> Vec<v1::HarmedCalls> {
+    let key = |group: &v1::HarmedCalls| {
+        let is_shared = matches!(
+            harmed_calls_cause(group),
+            DenialCause::Frozen | DenialCause::NoLeader | DenialCause::ContractEnded
+        );
+        (is_shared && !group.has_lost_license).then_some((group.cause, group.rule))
+    };
+    let mut seen = BTreeSet::new();
+    let firsts = groups.iter().filter(|group| key(group).is_none_or(|key| seen.insert(key)));
+    let merged = firsts.map(|first| {
+        let mut merged = first.clone();
+        if key(first).is_some() {
+            let same = || groups.iter().filter(|group| key(group) == key(first));
+            let features = same().map(|group| &group.feature).filter(|feature| !feature.is_empty());
+            merged.feature = format_some(BTreeSet::from_iter(features));
+            merged.count = same().map(|group| group.count).sum();
+            merged.last_unix_s = same().map(|group| group.last_unix_s).fold(0, i64::max);
+            if same().any(|group| group.client != first.client) {
+                merged.client.clear();
+            }
+        }
+        merged
+    });
+    merged.collect()
+}
+
+/// The incident that has caused a group's harm. Lost calls always get their own.
+pub fn harm_subject(overview: &ClusterOverview, group: &v1::HarmedCalls) -> Subject {
     let is_exhausted = group.reason == v1::Reason::Exhausted as u32
         && group.rule == 0
         && !group.feature.is_empty();
-    if is_exhausted && !group.has_lost_license {
-        Subject::Feature(group.feature.clone())
-    } else {
-        Subject::Other
+    match harmed_calls_cause(group) {
+        _ if group.has_lost_license => Subject::Other,
+        DenialCause::Frozen | DenialCause::NoLeader => failure_subject(overview),
+        DenialCause::ContractEnded => Subject::Vendor,
+        _ if is_exhausted => Subject::Feature(group.feature.clone()),
+        DenialCause::Unspecified
+        | DenialCause::AllInUse
+        | DenialCause::TooFew
+        | DenialCause::Cap => Subject::Other,
     }
+}
+
+/// The site of the node that has failed, or the cluster if all nodes are back.
+pub(super) fn failure_subject(overview: &ClusterOverview) -> Subject {
+    let failed = overview.nodes().find(|node| node.lease() != LeaseState::Live);
+    let failed = failed.filter(|_| overview.leaderless.is_none());
+    failed.map_or(Subject::Service, |node| Subject::Site(node.site.clone()))
 }
 
 /// What happened to a group of calls, with the client and the reason.
@@ -135,6 +178,37 @@ pub fn outage_concerns(overview: &ClusterOverview) -> Vec<Concern> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn frozen_units_of_many_features_are_told_once_and_advise_no_purchase() {
+        let features = (0..60).map(|number| format!("tts.{number}"));
+        let state = v1::SetState::Active.into();
+        let pool = |feature| v1::PoolStatus {
+            feature,
+            entitled: 4,
+            frozen: 4,
+            state,
+            ..Default::default()
+        };
+        let (reason, cause) = (v1::Reason::Exhausted as u32, DenialCause::Frozen as u32);
+        let denied =
+            |feature| v1::HarmedCalls { feature, reason, cause, count: 2, ..Default::default() };
+        let overview = ClusterOverview::from_status(v1::StatusResponse {
+            standing: v1::Standing::Member.into(),
+            entitlement_serial: 1,
+            pools: features.clone().map(pool).collect(),
+            callers: Some(v1::CallerStatus {
+                condition: CallerCondition::Failing.into(),
+                harmed: features.map(denied).collect(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        });
+        let [incident] = &overview.incidents()[..] else { panic!("{:?}", overview.incidents()) };
+        assert!(incident.cause.what.contains("120 callers went without tts.0, "), "{incident:?}");
+        assert_eq!(incident.details.len(), 1);
+        assert!(!format!("{incident:?}").contains("buy"));
+    }
 
     #[test]
     fn many_causes_of_lost_calls_hide_neither_denials_nor_an_outage() {

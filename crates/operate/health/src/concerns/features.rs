@@ -2,9 +2,10 @@
 
 use std::cmp::Reverse;
 
-use leasehold_display::{EXHAUSTED_ADVICE, format_list};
-use leasehold_wire::v1;
+use leasehold_display::{cause_advice, format_list, format_some};
+use leasehold_wire::v1::{self, DenialCause};
 
+use super::callers::failure_subject;
 use crate::{ClusterOverview, Concern, FeatureAvailability, Grade, NextStep, Subject};
 
 /// At or above this utilization, a feature is about to run out.
@@ -16,8 +17,9 @@ pub(super) fn feature_concerns(overview: &ClusterOverview) -> Vec<(Subject, Conc
         feature.utilization_per_mille() >= HIGH_UTILIZATION_PER_MILLE
             || !feature.exhausted_sites.is_empty()
     };
-    let mut scarce_features: Vec<_> =
-        features.filter(|(_, feature)| may_run_out(feature)).collect();
+    let (frozen, mut scarce_features): (Vec<_>, Vec<_>) = features
+        .filter(|(_, feature)| may_run_out(feature))
+        .partition(|(_, feature)| feature.frozen > 0);
     scarce_features.sort_by_key(|(_, feature)| {
         Reverse((feature.exhausted_sites.len(), feature.utilization_per_mille()))
     });
@@ -28,7 +30,42 @@ pub(super) fn feature_concerns(overview: &ClusterOverview) -> Vec<(Subject, Conc
         ]);
         (Subject::Feature(name.clone()), concern)
     });
-    concerns.collect()
+    let frozen = frozen_concern(&frozen).map(|concern| (failure_subject(overview), concern));
+    let ended = ended_concern(overview).map(|concern| (Subject::Vendor, concern));
+    ended.into_iter().chain(frozen).chain(concerns).collect()
+}
+
+/// One concern for all features that a failure has made scarce. It says nothing about the size of the purchase.
+fn frozen_concern(features: &[(&String, &FeatureAvailability)]) -> Option<Concern> {
+    let is_out = |feature: &FeatureAvailability| {
+        feature.is_exhausted() || !feature.exhausted_sites.is_empty()
+    };
+    let (code, grade, how_many) = if features.iter().any(|(_, feature)| is_out(feature)) {
+        ("feature_frozen", Grade::Bad, "No unit")
+    } else {
+        ("feature_nearly_full", Grade::Warn, "Hardly a unit")
+    };
+    let named = features.iter().filter(|(_, feature)| grade == Grade::Warn || is_out(feature));
+    let frozen = named.clone().map(|(_, feature)| feature.frozen).reduce(u64::saturating_add)?;
+    let what = format!(
+        "{how_many} of {} is free. Units that are frozen, because a node has failed or stopped: {frozen}.",
+        format_some(named.map(|(name, _)| name))
+    );
+    Some(Concern::new(code, grade, what, cause_advice(DenialCause::Frozen)))
+}
+
+fn ended_concern(overview: &ClusterOverview) -> Option<Concern> {
+    let ended =
+        overview.features.iter().filter_map(|(name, feature)| match &feature.ended_sites[..] {
+            _ if feature.has_ended => Some(name.clone()),
+            [] => None,
+            sites => Some(format!("{name} at {}", format_list(sites))),
+        });
+    let features = Some(format_some(ended)).filter(|features| !features.is_empty())?;
+    let what = format!("Nobody gets {features}: the contract has ended.");
+    let concern =
+        Concern::new("feature_ended", Grade::Bad, what, cause_advice(DenialCause::ContractEnded));
+    Some(concern.with_steps([NextStep::SeeEntitlement]))
 }
 
 /// The concern about a feature that has run out, or is nearly full.
@@ -37,15 +74,11 @@ fn feature_concern(
     name: &str,
     availability: &FeatureAvailability,
 ) -> Concern {
-    let FeatureAvailability { entitled, in_use, frozen, held_back, free, .. } = *availability;
+    let FeatureAvailability { entitled, in_use, held_back, free, .. } = *availability;
     let exhausted_sites = &availability.exhausted_sites;
     if availability.is_exhausted() || !exhausted_sites.is_empty() {
-        let others = match (frozen, held_back) {
-            (0, 0) => String::new(),
-            (_, 0) => format!(", and {frozen} frozen"),
-            (0, _) => format!(", and {held_back} held back"),
-            (_, _) => format!(", {frozen} frozen, and {held_back} held back"),
-        };
+        let others =
+            if held_back > 0 { format!(", and {held_back} held back") } else { String::new() };
         let what = if availability.is_exhausted() {
             format!("No unit of {name} is free: {in_use} of {entitled} are in use{others}.")
         } else {
@@ -59,7 +92,8 @@ fn feature_concern(
         let mut standby =
             pools.filter(|pool| pool.feature == name && pool.state() == v1::SetState::Standby);
         let activate = standby.next().map(|pool| NextStep::ActivateSet(pool.set.clone()));
-        Concern::new("feature_exhausted", Grade::Bad, what, EXHAUSTED_ADVICE).with_steps(activate)
+        Concern::new("feature_exhausted", Grade::Bad, what, cause_advice(DenialCause::AllInUse))
+            .with_steps(activate)
     } else {
         let what = format!("Only {free} of {entitled} units of {name} are free.");
         Concern::new("feature_nearly_full", Grade::Warn, what, "Compare this with its usual peak.")

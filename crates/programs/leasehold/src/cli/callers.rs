@@ -2,10 +2,10 @@
 //! outages that no operator has acknowledged.
 
 use leasehold_display::{
-    caller_condition_name, describe_harmed_calls, describe_isolated_service,
+    caller_condition_name, cause_name, describe_harmed_calls, describe_isolated_service,
     describe_isolation_limits, describe_outage, describe_present_outage, describe_recent_callers,
-    format_count, format_timestamp, harmed_calls_reason, harmed_calls_rule, known_call_count,
-    policy_rule_name, reason_name,
+    format_count, format_timestamp, harmed_calls_cause, harmed_calls_reason, harmed_calls_rule,
+    known_call_count, policy_rule_name, reason_name,
 };
 use leasehold_wire::v1::{self, CallerCondition};
 use serde::Serialize;
@@ -69,6 +69,9 @@ struct CauseRow {
     caller: &'static str,
     /// `null`: no request reached a node.
     reason: Option<String>,
+    /// What is behind the reason, such as `frozen`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cause: Option<&'static str>,
     /// The rule of the policy that is the cause.
     #[serde(skip_serializing_if = "Option::is_none")]
     rule: Option<String>,
@@ -148,6 +151,7 @@ impl From<v1::HarmedCalls> for CauseRow {
         Self {
             caller: if group.has_lost_license { "lost_license" } else { "went_without" },
             reason: harmed_calls_reason(&group).map(reason_name),
+            cause: cause_name(harmed_calls_cause(&group)),
             rule: policy_rule_name(harmed_calls_rule(&group)),
             rejection: non_empty(group.rejection),
             feature: non_empty(group.feature),

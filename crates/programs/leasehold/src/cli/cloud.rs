@@ -13,7 +13,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use leasehold_display::{contact_state_name, format_timestamp, new_table, render_table};
+use leasehold_display::{
+    contact_state_name, describe_failed_exchange, format_timestamp, is_accepted, new_table,
+    render_table, requested_report_result,
+};
 use leasehold_types::entitlement::key_id;
 use leasehold_wire::v1;
 use leasehold_wire::v1::preview_change_request::Change;
@@ -132,9 +135,9 @@ pub(super) async fn run(command: CloudCommand, output: Output) -> Result<(), Fai
         }
         CloudCommand::Sync(CloudActionOptions { reason, connection }) => {
             let target = connection.target().await?;
-            let previous_exchange = last_exchange_number(&fetch_status(&target).await?);
+            let before = fetch_status(&target).await?;
             target.call(target.cloud().ask_vendor(v1::AskVendorRequest { reason })).await?;
-            wait_for_vendor_reply(&target, previous_exchange).await?;
+            wait_for_vendor_reply(&target, &before).await?;
             print_vendor_status(&target, Some(Effect::CHANGED), output).await
         }
         CloudCommand::Sample(options) => print_sample_report(&options, output).await,
@@ -183,7 +186,6 @@ async fn enroll(options: EnrollOptions, output: Output) -> Result<(), Failure> {
     if if_needed && status.is_enrolled && !status.is_new {
         return print_vendor_status(&target, Some(Effect::of(false)), output).await;
     }
-    let previous_exchange = last_exchange_number(&status);
     let is_by_file = urls.is_empty() && status.urls.is_empty();
     let request = v1::EnrolRequest { urls, activation_code: code, reason };
     if target.call(target.cloud().enrol(request)).await?.was_so {
@@ -197,7 +199,7 @@ async fn enroll(options: EnrollOptions, output: Output) -> Result<(), Failure> {
              vendor the file that `leasehold cloud export FILE` writes",
         );
     }
-    wait_for_vendor_reply(&target, previous_exchange).await?;
+    wait_for_vendor_reply(&target, &status).await?;
     print_vendor_status(&target, Some(Effect::CHANGED), output).await
 }
 
@@ -218,7 +220,7 @@ async fn set_endpoints(options: EndpointsOptions, output: Output) -> Result<(), 
     if needs_trial {
         target.call(target.cloud().ask_vendor(v1::AskVendorRequest { reason })).await?;
         // The reply may be from a former URL, which has come back meanwhile.
-        let reply = wait_for_vendor_reply(&target, last_exchange_number(&before)).await;
+        let reply = wait_for_vendor_reply(&target, &before).await;
         let in_force = fetch_status(&target).await?.urls;
         if in_force != urls {
             return Err(Failure::failed(format!(
@@ -256,25 +258,16 @@ async fn wait_for_leader(
     connection.target().await
 }
 
-/// Polls until the vendor has answered, or the leader has tried each URL. `previous_exchange` is
-/// the number of the last exchange before the operator's request.
+/// Polls until the vendor has answered, or the leader has tried each URL. `before` is the status before the
+/// operator's request.
 async fn wait_for_vendor_reply(
     target: &AdminTarget,
-    previous_exchange: u64,
+    before: &v1::CloudStatusResponse,
 ) -> Result<(), Failure> {
     let started_at = Instant::now();
     loop {
-        let status = fetch_status(target).await?;
-        if let Some(last) = status.exchanges.last().filter(|last| last.number > previous_exchange) {
-            if !is_accepted(&last.verdict) {
-                return Err(Failure::failed(failure_text(&ExchangeOutput::from(last.clone()))));
-            }
-            // This reply may belong to a report that was already in flight when the operator asked
-            // for a new one. So keep polling while the requested report has not been created yet
-            // (`is_asked`), or any report is in flight (`report_under_way` is its number).
-            if !status.is_asked && status.report_under_way == 0 {
-                return Ok(());
-            }
+        if let Some(result) = requested_report_result(before, &fetch_status(target).await?) {
+            return result.map_err(Failure::failed);
         }
         if started_at.elapsed() > VENDOR_REPLY_TIMEOUT {
             return Err(Failure::unreachable(
@@ -284,12 +277,6 @@ async fn wait_for_vendor_reply(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-/// Whether the vendor has accepted a report. The verdict `fork` means that the vendor has seen two
-/// clusters continue from the same state, as after a copy. It has still accepted the report.
-fn is_accepted(verdict: &str) -> bool {
-    matches!(verdict, "accepted" | "fork")
 }
 
 async fn fetch_status(target: &AdminTarget) -> Result<v1::CloudStatusResponse, Failure> {
@@ -305,10 +292,6 @@ async fn print_vendor_status(
     let sets = target.call(target.client().list_sets(v1::ListSetsRequest {})).await?;
     let status = vendor_status(fetch_status(target).await?, sets);
     leader_check.print_after(output, effect, &status, status_text)
-}
-
-fn last_exchange_number(status: &v1::CloudStatusResponse) -> u64 {
-    status.exchanges.last().map_or(0, |exchange| exchange.number)
 }
 
 async fn print_sample_report(options: &SampleOptions, output: Output) -> Result<(), Failure> {
@@ -390,7 +373,7 @@ async fn import(options: &FileOptions, output: Output) -> Result<(), Failure> {
         return print_vendor_status(&target, Some(Effect::CHANGED), output).await;
     }
     let exchange = v1::VendorExchange { verdict, ..Default::default() };
-    Err(Failure::failed(failure_text(&exchange.into())))
+    Err(Failure::failed(describe_failed_exchange(&exchange)))
 }
 
 fn print_done(output: Output, changed: bool, message: &str) -> Result<(), Failure> {
@@ -429,6 +412,8 @@ struct VendorStatus {
 /// One attempt to send a report to the vendor and to get a reply.
 #[derive(Clone, Debug, Serialize)]
 struct ExchangeOutput {
+    #[serde(skip)]
+    failure_text: String,
     at: Option<String>,
     report: u64,
     /// Empty if no License Node gave a valid answer.
@@ -500,7 +485,7 @@ fn status_text(status: &VendorStatus) -> String {
         let result = if last.failures.is_empty() {
             last.verdict.clone()
         } else {
-            format!("no good answer: {}", failure_text(last))
+            format!("no good answer: {}", last.failure_text)
         };
         text += &format!("last exchange  {at}, report {}: {result}\n", last.report);
     }
@@ -536,33 +521,15 @@ fn history_text(history: &ExchangeHistoryOutput) -> String {
 }
 
 /// Returns why the vendor did not accept a report.
-fn failure_text(exchange: &ExchangeOutput) -> String {
-    match exchange.verdict.as_str() {
-        "activation_refused" => {
-            "the vendor refuses the activation code: it is used, too old, of another \
-             installation, or void since the vendor's database was restored; ask the vendor for another one"
-                .to_owned()
-        }
-        "retired" => {
-            "the vendor says that another cluster has replaced this one: ask the vendor".to_owned()
-        }
-        _ => {
-            let failures = exchange.failures.iter();
-            let failures = failures.map(|failure| {
-                format!("node {} at {}: {}", failure.node, failure.url, failure.text)
-            });
-            failures.collect::<Vec<_>>().join("; ")
-        }
-    }
-}
-
 impl From<v1::VendorExchange> for ExchangeOutput {
     fn from(exchange: v1::VendorExchange) -> Self {
+        let failure_text = describe_failed_exchange(&exchange);
         let failures = exchange.failures.into_iter().map(|failure| {
             let v1::CloudFailure { node_id: node, url, step, text } = failure;
             ExchangeFailureRow { node, url, step, text }
         });
         Self {
+            failure_text,
             at: format_timestamp(exchange.unix_ms),
             report: exchange.report,
             verdict: exchange.verdict,

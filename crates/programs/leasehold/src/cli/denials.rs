@@ -5,9 +5,10 @@
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use leasehold_display::{
-    DenialTotals, INEXACT_COUNT_NOTE, denied_caller_name, describe_denied_caller,
-    describe_last_answer, format_call_count, format_list, format_timestamp, is_intended_denial,
-    is_lost_call, known_call_count, new_tenant_table, policy_rule_name, reason_name, render_table,
+    DenialTotals, INEXACT_COUNT_NOTE, cause_name, denied_caller_name, describe_causes,
+    describe_denied_caller, describe_denied_units, describe_last_answer, format_call_count,
+    format_list, format_timestamp, is_intended_denial, is_lost_call, known_call_count,
+    new_tenant_table, policy_rule_name, reason_name, render_table,
 };
 use leasehold_wire::v1;
 use serde::{Serialize, Serializer};
@@ -41,6 +42,8 @@ struct DenialsOutput {
     silent_nodes: Vec<u64>,
     #[serde(serialize_with = "serialize_totals")]
     totals: DenialTotals,
+    #[serde(skip)]
+    advice: Vec<String>,
 }
 
 /// The sums of the listed rows. A count is `null` if it is 0 and not exact.
@@ -100,6 +103,8 @@ struct DenialRow {
     requested: Vec<RequestedFeature>,
     /// `UNSPECIFIED`: no request or renewal reached a node in time.
     reason: String,
+    /// What is behind the reason, such as `frozen`.
+    cause: Option<&'static str>,
     /// The rule of the policy that is the cause, such as `cap_reached`.
     #[serde(skip_serializing_if = "Option::is_none")]
     rule: Option<String>,
@@ -125,6 +130,8 @@ struct DenialRow {
     reason_text: String,
     #[serde(skip)]
     caller_text: String,
+    #[serde(skip)]
+    units_text: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -152,6 +159,8 @@ impl From<v1::DeniedCheckout> for DenialRow {
         let got_it_after_ms = Some(denied.got_it_after_ms).filter(|ms| *ms > 0);
         Self {
             abandoned: denied.is_abandoned,
+            cause: cause_name(denied.cause()),
+            units_text: describe_denied_units(&denied),
             is_lost: is_lost_call(&denied),
             reason_text: describe_last_answer(&denied),
             caller_text: if is_intended_denial(&denied)
@@ -194,6 +203,7 @@ impl DenialsOutput {
     fn new(response: v1::ListDenialsResponse, limit: u32) -> Self {
         Self {
             totals: DenialTotals::new(&response, limit),
+            advice: describe_causes(&response.denials).collect(),
             lost_calls: response.lost_calls.into_iter().map(DenialRow::from).collect(),
             denials: response.denials.into_iter().map(DenialRow::from).collect(),
             silent_nodes: response.silent_nodes,
@@ -270,6 +280,7 @@ impl DenialsOutput {
             let advice = "raise --limit, or see `leasehold history` for all";
             lines.push(format!("these totals cover only the rows above: {advice}"));
         }
+        lines.extend(self.advice.iter().cloned());
         lines.join("\n") + "\n"
     }
 }
@@ -286,18 +297,13 @@ impl DenialRow {
             units => format!("{}={units}", item.feature),
         });
 
-        let in_use = match self.units_entitled {
-            0 => "-".to_owned(),
-            entitled => format!("{} of {entitled}", self.units_in_use),
-        };
-
         [
             self.at.clone().unwrap_or_else(|| "-".to_owned()),
             self.client.clone().unwrap_or_else(|| "unknown".to_owned()),
             self.address.clone().unwrap_or_else(|| "-".to_owned()),
             requested.collect::<Vec<_>>().join(" "),
             self.reason_text.clone(),
-            in_use,
+            self.units_text.clone().unwrap_or_else(|| "-".to_owned()),
             self.site.clone(),
             super::members::node_name(self.node),
             self.caller_text.clone(),

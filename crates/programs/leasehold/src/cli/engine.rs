@@ -141,6 +141,7 @@ enum EngineRequestOutcome {
 #[derive(Debug, Serialize)]
 struct DenialOutput {
     reason: String,
+    cause: Option<&'static str>,
     text: String,
     feature: Option<String>,
     retry_after_ms: u64,
@@ -453,6 +454,7 @@ impl From<v1::Denied> for DenialOutput {
         let denial = Denial::from(denied);
         Self {
             reason: reason_name(denial.reason),
+            cause: leasehold_display::cause_name(denial.cause()),
             rule: denial.rule().map(rule_name),
             is_node_specific: matches!(
                 (denial.reason, denial.rule()),

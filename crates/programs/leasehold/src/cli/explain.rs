@@ -6,8 +6,9 @@
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use leasehold_display::{
-    describe_dry_run_denial, describe_dry_run_tenant, describe_expectation, describe_obstacle,
-    new_table, policy_rule_name, reason_name, render_table, set_kind_name,
+    cause_advice, cause_name, describe_dry_run_denial, describe_dry_run_tenant,
+    describe_expectation, describe_obstacle, new_table, policy_rule_name, reason_name,
+    render_table, set_kind_name,
 };
 use leasehold_wire::v1;
 use leasehold_wire::v1::{Expectation, SetObstacle};
@@ -60,6 +61,9 @@ struct SiteExplanation {
     reason: Option<String>,
     /// What the reason means.
     meaning: Option<String>,
+    /// What is behind the reason, such as `frozen`.
+    cause: Option<&'static str>,
+    advice: Option<String>,
     /// The rule of the policy that is the cause, such as `cap_reached`.
     #[serde(skip_serializing_if = "Option::is_none")]
     rule: Option<String>,
@@ -147,6 +151,8 @@ impl From<v1::SiteOutlook> for SiteExplanation {
             expectation_text: describe_expectation(&dry_run),
             tenant_text: describe_dry_run_tenant(&dry_run),
             meaning: reason.map(|_| describe_dry_run_denial(&dry_run)),
+            cause: cause_name(dry_run.cause()),
+            advice: non_empty(cause_advice(dry_run.cause()).to_owned()),
             rule: policy_rule_name(dry_run.rule()),
             rejection: non_empty(dry_run.rejection),
             tenant: non_empty(dry_run.tenant),
@@ -214,8 +220,9 @@ impl SiteExplanation {
             (Some(_) | None, _) => "not known".to_owned(),
         };
         let mut text = format!("{}: {verdict}\n", self.site);
-        for line in
-            [&self.rejection, &self.tenant_text, &self.expectation_text].into_iter().flatten()
+        for line in [&self.rejection, &self.tenant_text, &self.expectation_text, &self.advice]
+            .into_iter()
+            .flatten()
         {
             text += &format!("{line}\n");
         }

@@ -330,7 +330,14 @@ pub(super) fn find_node_id(name: &str, nodes: &[v1::NodeStatus]) -> Result<u64, 
     let matching: Vec<_> = members.iter().copied().filter(|node| node.name == name).collect();
     match matching.as_slice() {
         [node] => Ok(node.node_id),
-        [] => Err(format!("no node is named `{name}`. The nodes are: {}", list(&members))),
+        [] => {
+            let names =
+                std::collections::BTreeSet::from_iter(members.iter().map(|node| &node.name));
+            Err(format!(
+                "no node is named `{name}`. The nodes are: {}",
+                leasehold_display::format_list(names)
+            ))
+        }
         several => Err(format!("several nodes are named `{name}`: {}. Give the id", list(several))),
     }
 }
@@ -383,7 +390,7 @@ mod tests {
         assert!(error.contains("2 (west), 3 (west). Give the id"), "{error}");
         let error = find_node_id("north", &nodes).unwrap_err();
         assert!(
-            error.contains("no node is named `north`") && error.contains("4 (east-1)"),
+            error.contains("no node is named `north`") && error.ends_with("east-1, west"),
             "{error}"
         );
         assert_eq!("17".parse(), Ok(NodeArgument::Id(17)));

@@ -128,6 +128,10 @@ impl Profile {
     }
 }
 
+pub(super) fn first_profile_name(file: &Path) -> Option<String> {
+    read_profiles(file).into_iter().flatten().next().map(|(name, _)| name)
+}
+
 pub(super) fn read_text(file: &Path) -> anyhow::Result<String> {
     let unreadable = || format!("{} can't be read", file.display());
     let bytes =

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use leasehold_wire::v1;
+use leasehold_wire::v1::preview_change_request::Change;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
@@ -49,6 +50,9 @@ pub(super) struct ResumeOptions {
     /// Why, for the event log: at most 200 bytes.
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: String,
+    /// Changes nothing, and shows what the sites could grant afterwards.
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     connection: AdminOptions,
 }
@@ -90,9 +94,12 @@ pub(super) async fn run(command: SiteCommand, output: Output) -> Result<(), Fail
                 (site, false, "lends nothing new", "grants nothing new")
             }
         }
-        SiteCommand::Resume(ResumeOptions { site, reason, connection }) => {
+        SiteCommand::Resume(ResumeOptions { site, reason, dry_run, connection }) => {
             let target = connection.target().await?;
             let request = v1::ResumeSiteRequest { site: site.clone(), reason };
+            if dry_run {
+                return preview::dry_run(&target, Change::ResumeSite(request), output).await;
+            }
             let was_unchanged = target.call(target.failover().resume_site(request)).await?.was_so;
             let unchanged = "unchanged: it is not drained";
             if was_unchanged {

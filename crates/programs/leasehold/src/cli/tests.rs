@@ -154,6 +154,7 @@ fn a_command_without_certificates_fails_and_names_the_option_plain_text() {
 fn example_callers() -> v1::CallerStatus {
     let group = |has_lost_license, reason: v1::Reason, count| v1::HarmedCalls {
         rule: 0,
+        cause: 0,
         rejection: String::new(),
         has_lost_license,
         reason: i32::from(reason).unsigned_abs(),

@@ -188,7 +188,7 @@ impl WhatIfOutput {
         let features = losses.into_iter().map(|loss| self.describe_loss(loss));
         let rows = self.warnings.iter().cloned().chain(features).chain(more);
         let mut text = self.verdict.line() + &rows.map(|row| row + "\n").collect::<String>();
-        if !self.complete {
+        if !self.complete && self.votes_left >= self.votes_needed {
             text.push_str("some nodes have not reported their use yet: ask again in a second\n");
         }
         text

@@ -110,7 +110,11 @@ async fn a_development_node_grants_at_once_says_what_it_is_and_leaves_nothing_be
         ["engines", "admin", "http", "dashboard"].map(|listener| node.address(listener));
     assert!(http_request(http, "GET /readyz", "", "").starts_with("HTTP/1.1 200"));
     json_of(&["checkout", "cpa", "--engines", engines]);
-    assert_refused(&["checkout", "cpa=2", "--engines", engines], 1, &["too few units are free"]);
+    assert_refused(
+        &["checkout", "cpa=2", "--engines", engines],
+        1,
+        &["too few units are free for this request"],
+    );
     json_of(&["checkout", "cpa", "--engines", engines]);
     assert_refused(&["checkout", "cpa", "--engines", engines], 1, &["EXHAUSTED"]);
     assert_eq!(json_of(&["health", "--engines", engines])["nodes"][0]["address"], engines);

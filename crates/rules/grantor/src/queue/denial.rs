@@ -8,7 +8,9 @@
 use leasehold_ledger::id::{FeatureId, PoolId};
 use leasehold_ledger::policy::PolicyRule;
 use leasehold_ledger::time::Now;
-use leasehold_messages::{AllocationResult, Denial, DenialKind, FeatureUnits, UnitBreakdown};
+use leasehold_messages::{
+    AllocationResult, Cause, Denial, DenialKind, FeatureUnits, UnitBreakdown,
+};
 
 use crate::Grantor;
 use crate::queue::wait_queue::{Waiter, WaiterId, WaiterKind};
@@ -163,11 +165,17 @@ impl Grantor {
         let is_reserved = !foreign.is_empty()
             && denial.idle_units() >= line.units
             && self.pools.operations.is_scarce(&usable);
-        Denial {
-            rule: is_reserved.then_some(PolicyRule::ReservedForOthers),
-            is_by_failure: denial.is_by_failure || self.is_waiting_for_claims(),
-            ..denial
-        }
+        let cause = if breakdown.has_silent_holder || self.is_waiting_for_claims() {
+            Some(Cause::Frozen)
+        } else {
+            Cause::of_shortage(
+                line.units,
+                denial.units_in_use,
+                breakdown.frozen,
+                breakdown.entitled,
+            )
+        };
+        Denial { rule: is_reserved.then_some(PolicyRule::ReservedForOthers), cause, ..denial }
     }
 
     /// The denial for a request that has timed out although units may exist. They are still on
@@ -254,7 +262,6 @@ fn exhausted_denial(feature: &FeatureId, breakdown: UnitBreakdown, free: u64) ->
         feature: Some(feature.clone()),
         units_in_use: breakdown.in_use.saturating_sub(free),
         units_frozen: breakdown.frozen,
-        is_by_failure: breakdown.frozen > 0 || breakdown.has_silent_holder,
         units_entitled: breakdown.entitled,
         ..denial
     }

@@ -6,7 +6,8 @@ use leasehold_ledger::id::PoolId;
 use leasehold_ledger::policy::PolicyRule;
 use leasehold_ledger::time::{Moment, Now};
 use leasehold_messages::{
-    AllocationRequest, AllocationResult, Denial, DenialKind, UnitBreakdown, has_priority_over,
+    AllocationRequest, AllocationResult, Cause, Denial, DenialKind, UnitBreakdown,
+    has_priority_over,
 };
 
 use crate::Grantor;
@@ -190,11 +191,12 @@ impl Grantor {
         let mut capped = waiter.lines.iter().filter(|line| cap.features.matches(&line.feature));
         let units_in_use = shortage.in_use.saturating_sub(self.free_permits(pool));
         let wanted = capped.clone().map(|line| line.units).fold(units_in_use, u64::saturating_add);
+        let is_by_failure =
+            shortage.has_silent_holder || (shortage.frozen > 0 && wanted <= cap.units.get());
         Denial {
             feature: capped.next().map(|line| line.feature.clone()),
             units_in_use,
-            is_by_failure: shortage.has_silent_holder
-                || (shortage.frozen > 0 && wanted <= cap.units.get()),
+            cause: Some(if is_by_failure { Cause::Frozen } else { Cause::Cap }),
             units_frozen: shortage.frozen,
             units_entitled: cap.units.get(),
             ..denial

@@ -444,7 +444,9 @@ pub(super) fn feature_denial(
     entitled: u64,
 ) -> Denial {
     let feature = Some(feature.parse().unwrap());
-    Denial { feature, units_in_use: in_use, units_entitled: entitled, ..reason.into() }
+    let is_full = reason == DenialKind::Exhausted && in_use >= entitled;
+    let cause = is_full.then_some(leasehold_messages::Cause::AllInUse).or(reason.cause());
+    Denial { feature, units_in_use: in_use, units_entitled: entitled, cause, ..reason.into() }
 }
 
 /// A denial that names only the reason.
@@ -497,5 +499,8 @@ fn receipt_key() -> ReceiptKey {
 
 /// All `units` of `cpa` are at another node of the fixture, and those send no heartbeats.
 pub(super) fn exhausted_by_silent_node(units: u64) -> Denial {
-    Denial { is_by_failure: true, ..feature_denial(DenialKind::Exhausted, "cpa", units, units) }
+    Denial {
+        cause: Some(leasehold_messages::Cause::Frozen),
+        ..feature_denial(DenialKind::Exhausted, "cpa", units, units)
+    }
 }

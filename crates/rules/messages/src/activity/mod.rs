@@ -26,7 +26,7 @@ use leasehold_ledger::is_default;
 use leasehold_ledger::policy::PolicyRule;
 use serde::{Deserialize, Serialize};
 
-use crate::{DenialKind, FeatureUnits};
+use crate::{Cause, DenialKind, FeatureUnits};
 
 pub use recent_calls::{CallQueue, RecentCalls};
 
@@ -111,6 +111,8 @@ pub struct CallRecord {
     /// leaves the tenant no unit at all.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_below_limit: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub cause: Option<Cause>,
     /// The checkout expired at a healthy node, and no engine has missed it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_abandoned: bool,

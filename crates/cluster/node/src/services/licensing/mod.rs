@@ -45,7 +45,7 @@ use crate::actors::node_context::NodeContext;
 use crate::observations::Observations;
 use crate::purpose::Purpose;
 
-pub use parse::{wire_reason, wire_rule};
+pub use parse::{wire_cause, wire_reason, wire_rule};
 
 #[derive(Clone)]
 pub struct LicensingService {

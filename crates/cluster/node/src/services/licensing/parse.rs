@@ -13,7 +13,7 @@ use leasehold_grantor::message::{CheckoutItem, EngineUsage, FeatureWork, Grantor
 use leasehold_ledger::id::{ClientId, EngineId, FeatureId, RequestId, SiteName};
 use leasehold_ledger::policy::PolicyRule;
 use leasehold_ledger::time::Moment;
-use leasehold_messages::{Denial, DenialKind, FeatureUnits, InvalidRequestField};
+use leasehold_messages::{Cause, Denial, DenialKind, FeatureUnits, InvalidRequestField};
 use leasehold_transport::{PeerInfo, Role};
 use leasehold_types::entitlement::Date;
 use leasehold_types::limits::{
@@ -250,6 +250,20 @@ pub(crate) fn wire_denial(denial: Denial) -> v1::Denied {
             .map(|invalid| invalid.expected.to_owned())
             .unwrap_or_default(),
         rule: wire_rule(denial.rule).into(),
+        cause: wire_cause(denial.cause).into(),
+    }
+}
+
+#[must_use]
+pub fn wire_cause(cause: Option<Cause>) -> v1::DenialCause {
+    match cause {
+        None => v1::DenialCause::Unspecified,
+        Some(Cause::AllInUse) => v1::DenialCause::AllInUse,
+        Some(Cause::TooFew) => v1::DenialCause::TooFew,
+        Some(Cause::Frozen) => v1::DenialCause::Frozen,
+        Some(Cause::Cap) => v1::DenialCause::Cap,
+        Some(Cause::ContractEnded) => v1::DenialCause::ContractEnded,
+        Some(Cause::NoLeader) => v1::DenialCause::NoLeader,
     }
 }
 

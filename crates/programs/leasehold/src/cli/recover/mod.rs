@@ -412,8 +412,8 @@ impl RecoveryOutput {
 
     fn plan_text(&self) -> String {
         format!(
-            "Cluster:   {}\nMode:      {}\nSurvivors: {} (node {} has the newest log)\n\
-             Lost:      {} (removed for good)\nWait:      {}\n\n{}\n",
+            "Cluster:   {}\nMode:      {}\nSurvivors: {}. Node {} has the newest log\n\
+             Lost:      {}, to be removed for good\nWait:      {}\n\n{}\n",
             self.cluster,
             self.mode,
             self.format_nodes(&self.survivors),

@@ -31,7 +31,7 @@ use super::certs::secret::{AuthorityFiles, user_name};
 use super::files::replace_file;
 use super::preview::DRY_RUN_LINE;
 use super::print::{Code, Effect, print_notice};
-use super::profile::{PROFILES_FILE, Profile};
+use super::profile::{PROFILES_FILE, Profile, first_profile_name};
 use super::{Failure, Output};
 
 #[derive(Debug, Args)]
@@ -46,9 +46,9 @@ pub(super) struct SetupOptions {
     /// The public key that your vendor gives you. Only the first run needs it.
     #[arg(long, value_name = "FILE")]
     trust: Option<PathBuf>,
-    /// The name of your profile.
-    #[arg(long, value_name = "NAME", default_value = "production", value_parser = parse_profile_name)]
-    profile: String,
+    /// The name of your profile. Default: that of the first run, or `production`.
+    #[arg(long, value_name = "NAME", value_parser = parse_profile_name)]
+    profile: Option<String>,
     /// Changes nothing, and lists the files that would change.
     #[arg(long)]
     dry_run: bool,
@@ -85,7 +85,10 @@ pub(super) fn run(options: &SetupOptions, output: Output) -> Result<(), Failure>
         plan.put(folder.join(VENDOR_KEY_FILE), vendor_key.clone(), CERTIFICATE_MODE);
     }
     plan.add_prometheus(&out.join("prometheus"), &nodes);
-    plan.add_clients(options, &nodes, &authorities)?;
+    let earlier = || first_profile_name(&out.join("engine").join(PROFILES_FILE));
+    let profile =
+        options.profile.clone().or_else(earlier).unwrap_or_else(|| "production".to_owned());
+    plan.add_clients(out, &profile, &nodes, &authorities)?;
     // All is checked before the first write, so a mistake leaves no files.
     for (file, content, mode) in plan.0.iter().filter(|_| !options.dry_run) {
         create_private_folder(file.parent().unwrap_or(Path::new("")))?;
@@ -100,7 +103,7 @@ pub(super) fn run(options: &SetupOptions, output: Output) -> Result<(), Failure>
         files: plan.0.into_iter().map(|(file, ..)| file).collect(),
     };
     output.print_change(Effect::new(!result.files.is_empty(), options.dry_run), &result, |result| {
-        result.text(options)
+        result.text(options, &profile)
     })
 }
 
@@ -161,17 +164,17 @@ impl Plan {
 
     fn add_clients(
         &mut self,
-        options: &SetupOptions,
+        out: &Path,
+        profile_name: &str,
         nodes: &[NodeFile],
         authorities: &Authorities,
     ) -> Result<(), Failure> {
         let profile = |hosts: Vec<&NodeFile>| ProfileOptions {
             host: hosts.into_iter().map(|node| node.host.name.clone()).collect(),
-            profile: options.profile.clone(),
+            profile: profile_name.to_owned(),
         };
         let granting = profile(nodes.iter().filter(|node| !node.host.is_witness).collect());
-        let [engine, prometheus] =
-            ["engine", "prometheus/certs"].map(|folder| options.out.join(folder));
+        let [engine, prometheus] = ["engine", "prometheus/certs"].map(|folder| out.join(folder));
         let clients = [
             (Role::Engine, "engine".to_owned(), Some(&engine), granting),
             (Role::Viewer, "prometheus".to_owned(), Some(&prometheus), profile(Vec::new())),
@@ -203,7 +206,7 @@ impl Plan {
 }
 
 impl SetupOutput {
-    fn text(&self, SetupOptions { out, profile, dry_run, .. }: &SetupOptions) -> String {
+    fn text(&self, SetupOptions { out, dry_run, .. }: &SetupOptions, profile: &str) -> String {
         let files = self.files.iter().map(|file| format!("{}\n", file.display()));
         if self.files.is_empty() {
             return "unchanged: all files are up to date\n".to_owned();
@@ -216,10 +219,9 @@ impl SetupOutput {
                 + "These files have changed. Copy them to their machines.\n";
         }
         let out = out.display();
-        let nodes = self
-            .new_hosts
-            .iter()
-            .map(|host| format!("{out}/nodes/{host}: install it there as /etc/leasehold\n"));
+        let nodes = self.new_hosts.iter().map(|host| {
+            format!("{out}/nodes/{host}: the files of that node, for /etc/leasehold\n")
+        });
         let nodes: String = nodes.collect();
         if self.new_hosts.len() < self.hosts.len() {
             return format!(
@@ -229,7 +231,7 @@ impl SetupOutput {
         format!(
             "{nodes}{out}/engine: give it to the engines\n\
              {out}/prometheus: give it to Prometheus\n\
-             Keep {out} safe, because it has the cluster's secrets.\n\
+             Keep the folder `{out}` safe, because it has the secrets.\n\
              Add `--profile {profile}` to your commands, or set LEASEHOLD_PROFILE={profile}.\n"
         )
     }

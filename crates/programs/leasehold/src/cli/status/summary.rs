@@ -205,7 +205,7 @@ fn nodes_text(overview: &ClusterOverview) -> String {
     }
     nodes.sort_by_key(|node| node.lease() == v1::LeaseState::Live);
     let omitted = nodes.split_off(nodes.len().min(MAX_NODES)).len();
-    nodes.sort_by_key(|node| node.node_id);
+    nodes.sort_by_key(|node| (&node.site, &node.name));
     let mut table = new_table(&["ID", "NODE", "SITE", "STATE", "CALLS"], &["ID", "CALLS"]);
     for node in nodes {
         let leader = if overview.status.leader == Some(node.node_id) { ", leader" } else { "" };
@@ -230,7 +230,9 @@ pub(in crate::cli) fn members_text(
     leaderless: Option<&v1::Leaderless>,
 ) -> String {
     let mut table = new_table(&["ID", "NODE", "SITE", "STATE", "ROLE", "VERSION"], &["ID"]);
-    for node in &status.nodes {
+    let mut nodes = Vec::from_iter(&status.nodes);
+    nodes.sort_by_key(|node| (&node.site, &node.name));
+    for node in nodes {
         table.add_row([
             node.node_id.to_string(),
             node.name.clone(),
@@ -248,9 +250,13 @@ pub(in crate::cli) fn members_text(
 }
 
 fn unlisted_text(status: &v1::StatusResponse) -> String {
-    let behind = || status.nodes.iter().filter(|node| !node.unlisted_members.is_empty());
-    let unlisted =
-        BTreeSet::from_iter(behind().flat_map(|node| node.unlisted_members.iter().copied()));
+    // A heartbeat may be older than a removal.
+    let is_member = |id: &u64| {
+        status.nodes.iter().any(|it| it.node_id == *id && it.lease() != v1::LeaseState::Removed)
+    };
+    let behind = || status.nodes.iter().filter(|node| node.unlisted_members.iter().any(is_member));
+    let unlisted = behind().flat_map(|node| node.unlisted_members.iter().copied());
+    let unlisted = BTreeSet::from_iter(unlisted.filter(is_member));
     if unlisted.is_empty() {
         return String::new();
     }

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 
 use leasehold_cluster_tests::{
-    ChildGuard, Cluster, ClusterSettings, run_admin, run_cli, wait_until,
+    ChildGuard, Cluster, ClusterSettings, Dashboard, run_admin, run_cli, wait_until,
 };
 use leasehold_local_cluster::ports::free_address;
 
@@ -26,7 +26,7 @@ pub(super) struct OnCall {
     pub(super) prometheus: Prometheus,
     alertmanager: ChildGuard,
     notifications: Arc<Mutex<Vec<Value>>>,
-    dashboards: [SocketAddr; 3],
+    dashboards: Vec<Dashboard>,
     /// The node whose status and dashboard the engineer reads.
     pub(super) node: u64,
 }
@@ -37,16 +37,11 @@ impl OnCall {
             certificate_years: 1,
             ..ClusterSettings::standard()
         });
-        let [dashboards @ .., address] = [(); 4].map(|()| free_address().unwrap());
-        for ((id, site), dashboard) in NODES.into_iter().zip(sites).zip(dashboards) {
+        let address = free_address().unwrap();
+        let mut dashboards = Vec::new();
+        for (id, site) in NODES.into_iter().zip(sites) {
             cluster.set_site(id, site);
-            let path = cluster.layout(id).config_path();
-            let mut config = std::fs::File::options().append(true).open(path).unwrap();
-            writeln!(
-                config,
-                "\n[dashboard]\nlisten = '{dashboard}'\nplain_text = 'on loopback only'"
-            )
-            .unwrap();
+            dashboards.push(Dashboard::configure(&mut cluster, id));
         }
         form_with_tls_metrics(&mut cluster, &[(FEATURE, UNITS)]).await;
 
@@ -142,36 +137,17 @@ impl OnCall {
     }
 
     pub(super) fn open(&self, path: &str) -> String {
-        self.curl(&["-b", "jar", &format!("{}{path}", self.dashboard())])
+        self.dashboard().open(&self.cluster, path)
     }
 
-    fn dashboard(&self) -> SocketAddr {
+    fn dashboard(&self) -> Dashboard {
         self.dashboards[NODES.iter().position(|id| *id == self.node).unwrap()]
     }
 
     /// Signs in at this node's dashboard.
     pub(super) async fn turn_to(&mut self, node: u64) {
         self.node = node;
-        let link = run_admin(&mut self.cluster, node, &["dashboard"]).await;
-        let token = format!("token={}", link.trim().split_once("link=").unwrap().1);
-        let site = format!("http://{}", self.dashboard());
-        self.curl(&[
-            "-c",
-            "jar",
-            "-H",
-            &format!("Origin: {site}"),
-            "-d",
-            &token,
-            &format!("{site}/sign-in"),
-        ]);
-    }
-
-    fn curl(&self, arguments: &[&str]) -> String {
-        let mut curl = Command::new("curl");
-        curl.args(["-s", "-m", "30", "--noproxy", "*"])
-            .args(arguments)
-            .current_dir(self.cluster.path(""));
-        String::from_utf8(curl.output().unwrap().stdout).unwrap()
+        self.dashboard().sign_in(&mut self.cluster).await;
     }
 }
 

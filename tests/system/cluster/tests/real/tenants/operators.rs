@@ -33,7 +33,7 @@ async fn operators_see_each_tenants_calls_and_the_rule_that_denies_it() {
         ("explain asr.tier1 --tenant dialer", "site-2: QUOTA"),
         ("explain asr.tier1 --tenant dialer --site site-2", "asr.*: 3 in use, 0 free"),
         ("explain asr.tier1 --tenant menu --units 3", "site-2: GRANTED"),
-        ("explain asr.tier1 --tenant menu --units 4", "site-2: EXHAUSTED: no unit is free"),
+        ("explain asr.tier1 --tenant menu --units 4", "site-2: EXHAUSTED: too few units are free"),
         ("explain asr.tier1", "`reserve` of other tenants"),
         ("explain asr.tier1 --client reader", "`features` of tenant voices"),
         ("explain asr.tier1 --client reader --tenant menu", "`clients` of tenant menu"),
