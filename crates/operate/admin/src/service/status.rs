@@ -414,17 +414,17 @@ fn node_status(
             .flat_map(|report| &report.rejected_engines)
             .map(wire_rejected)
             .collect(),
-        unlisted_members: report
-            .iter()
-            .flat_map(|report| &report.setup)
-            .flat_map(|setup| setup.unlisted_members.iter().map(|node| node.0))
-            .collect(),
+        unlisted_members: report.copied().map_or_default(unlisted_members),
         // A second process runs under this node's id.
         is_contested: node.lease.as_ref().is_some_and(|lease| lease.is_contested()),
         entries_behind: sources.entries_behind.get(&id).copied(),
         alone_for_ms: isolated_until.map(|until| time_left_ms(until, sources.now)),
         ..v1::NodeStatus::default()
     }
+}
+
+fn unlisted_members(report: &GrantorReport) -> Vec<u64> {
+    report.setup.iter().flat_map(|setup| &setup.unlisted_members).map(|node| node.0).collect()
 }
 
 fn time_left_ms(until: Moment, now: Moment) -> u64 {

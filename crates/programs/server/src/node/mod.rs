@@ -165,8 +165,7 @@ impl Node {
         let OpenedState { member_parts, directory, announcement } = opened;
         let clock = member_parts.clock.clone();
         let (member, mut tasks) = Member::new(member_parts);
-        // The grantor serves checkouts from engines (the licensed programs). Its reports to the
-        // leader include how many engine connections this node has.
+        // The grantor's reports to the leader include how many engine connections this node has.
         tasks.grantor.report_connections(listeners.engine_connection_budget());
 
         let mut system = ActorSystem::new();
