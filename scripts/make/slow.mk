@@ -76,6 +76,9 @@ kubernetes: $(INSTALLED_PROGRAMS) ## The image and the chart on a real Kubernete
 machines: $(INSTALLED_PROGRAMS) ## Install, upgrade under load and remove the packages on machines with systemd, as root (PROGRAMS=DIR)
 	$(STAGE) "machines" tests/system/install/machines/run
 
+playbook: $(INSTALLED_PROGRAMS) ## Ansible installs a cluster, patches it under full load and adds nodes, as root (PROGRAMS=DIR)
+	$(STAGE) "the playbooks" tests/system/install/machines/run playbook
+
 run: programs ## `leasehold run` in a terminal, a pipeline, a systemd unit and a container, and each stop of each kind of job; as root
 	$(STAGE) "tools" scripts/setup run
 	$(STAGE) "scenes" tests/system/scripts/licensed-command

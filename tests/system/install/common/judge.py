@@ -8,6 +8,8 @@ engines ran on one machine, so their times are comparable. The run passes if:
 * no caller was denied needlessly for longer than its fault requires. The engines want more units
   than there are, and retry every 100 ms. So callers are denied needlessly while any unit is idle;
 * it proves something: all units were in use, licenses were renewed, and each engine ran to its end.
+
+If the engines have no more phone lines than there are units, `--no-denials` allows no denial.
 """
 
 import argparse
@@ -29,6 +31,7 @@ IDLE_AFTER_LOSS_MS_MAX = IDLE_AFTER_REMOVAL_MS_MAX + 2_000 + 10_000
 class Grant:
     """The time in which one call had one license."""
 
+    guard: int
     began_ms: int
     valid_until_ms: int
     ended_ms: int | None = None
@@ -57,7 +60,7 @@ def read_grants(log: Path) -> list[Grant]:
         event, *numbers = line.split()
         match event, [int(number) for number in numbers]:
             case "began", [guard, at_ms, valid_until_ms]:
-                running[guard] = Grant(at_ms, valid_until_ms)
+                running[guard] = Grant(guard, at_ms, valid_until_ms)
                 grants.append(running[guard])
             case "extended", [guard, _, valid_until_ms]:
                 running[guard].valid_until_ms = valid_until_ms
@@ -72,6 +75,17 @@ def read_grants(log: Path) -> list[Grant]:
             case _:
                 sys.exit(f"judge: {log} has an unknown line: {line}")
     return grants
+
+
+def count_denials(grants: list[Grant]) -> int:
+    """The checkouts of one engine that got no license.
+
+    A client numbers all of its checkouts, so each denial leaves a gap. So does a checkout that the
+    engine cancels when it stops, and thus the last second does not count.
+    """
+    until_ms = max((grant.used_until_ms for grant in grants), default=0) - 1_000
+    last = max((grant.guard for grant in grants if grant.began_ms < until_ms), default=0)
+    return len(set(range(1, last)) - {grant.guard for grant in grants})
 
 
 def units_in_use(grants: list[Grant]) -> list[tuple[int, int]]:
@@ -126,24 +140,28 @@ def main() -> int:
             metavar=("FROM_MS", "UNTIL_MS"),
             help=f"when {fault}, on the engines' clock",
         )
+    parser.add_argument("--no-denials", action="store_true", help="no caller may be denied")
     parser.add_argument("logs", type=Path, nargs="+")
     options = parser.parse_args()
 
-    grants = [grant for log in options.logs for grant in read_grants(log)]
+    engines = [read_grants(log) for log in options.logs]
+    grants = list(itertools.chain.from_iterable(engines))
     if not grants:
         sys.exit("judge: no call got a license")
     lost = sum(grant.is_lost for grant in grants)
+    denials = sum(map(count_denials, engines))
     renewals = sum(grant.renewals for grant in grants)
     in_use = units_in_use(grants)
     peak = max(units for _, units in in_use)
     idle_spans = idle_spans_ms(in_use, options.units)
     idle_ms = max(map(len, idle_spans), default=0)
     print(
-        f"judge: {len(grants)} calls, {renewals} renewals, {lost} calls lost,"
+        f"judge: {len(grants)} calls, {renewals} renewals, {lost} calls lost, {denials} denials,"
         f" at most {peak} of {options.units} units in use, at most {idle_ms} ms with an idle unit"
     )
     checks = [
         (lost > 0, f"{lost} calls lost their license"),
+        (options.no_denials and denials > 0, f"{denials} callers were denied, expected none"),
         (peak > options.units, f"units were granted twice: {peak} calls ran at once"),
         (peak < options.units, "the run proves nothing, because some units were never in use"),
         (renewals == 0, "the run proves nothing, because no license was renewed"),

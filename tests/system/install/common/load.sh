@@ -64,14 +64,18 @@ print(int(1000 * (read(CLOCK_MONOTONIC_RAW) + read(CLOCK_BOOTTIME) - read(CLOCK_
 }
 
 # Lets the engines run through the aftermath of the last fault, stops them, and fails unless the judge is content.
-finish_load() {
-    local judge=$root/tests/system/install/common/judge.py
+# shellcheck disable=SC2120 # the options are optional
+finish_load() { # [JUDGE-OPTION...]
     sleep "$AFTERMATH_S"
     stop_load
-    "$judge" --units "$UNITS" "${load_faults[@]}" "$load_dir"/*.calls || fail "the engines' logs are in $load_dir"
-    if "$judge" --units $((UNITS - 1)) "${load_faults[@]}" "$load_dir"/*.calls >/dev/null 2>&1; then
+    judge_load "$@" || fail "the engines' logs are in $load_dir"
+    if UNITS=$((UNITS - 1)) judge_load "$@" >/dev/null 2>&1; then
         fail "the judge accepts one call too many"
     fi
+}
+
+judge_load() { # [JUDGE-OPTION...]
+    "$root/tests/system/install/common/judge.py" --units "$UNITS" "${load_faults[@]}" "$@" "$load_dir"/*.calls
 }
 
 # Does nothing if no engines run, so a trap can call it.

@@ -72,6 +72,13 @@ power_off() { # NAME
     unset "init_of[$1]"
 }
 
+# Ends all processes of a machine without a warning.
+cut_power() { # NAME
+    kill -KILL "${init_of[$1]}"
+    wait_until 60 has_ended "${init_of[$1]}"
+    unset "init_of[$1]"
+}
+
 # Runs a command as root on a machine, in /mnt.
 on() { # NAME COMMAND...
     timeout --foreground 120 nsenter --target "${init_of[$1]}" --mount --uts --ipc --net --pid --cgroup --root \
