@@ -296,13 +296,19 @@ pub(crate) async fn diagnose_response(response: Response) -> VendorRequestError 
         && !server_suffix.is_empty()
         && !headers.contains_key(RETRY_AFTER);
     let observation = format!("{status}{server_suffix}");
+    let is_from_proxy =
+        is_unavailable_from_proxy || (is_gateway_error && headers.contains_key(VIA));
     let proxy_failure = match status {
-        _ if is_unavailable_from_proxy || (is_gateway_error && headers.contains_key(VIA)) => {
-            Some((
-                FailureCause::UpstreamUnreachable,
-                format!("the proxy can't reach the License Node: {observation}"),
-            ))
+        // The customer's proxy only tunnels HTTPS, so this one is the vendor's load balancer.
+        _ if is_from_proxy && response.url().scheme() == "https" => {
+            return VendorRequestError::vendor_failure(&observation);
         }
+        _ if is_from_proxy => Some((
+            FailureCause::UpstreamUnreachable,
+            format!(
+                "the proxy can't reach the License Node: {observation}. Ask your vendor whether it is down"
+            ),
+        )),
         StatusCode::FORBIDDEN => Some((
             FailureCause::Forbidden,
             format!("{observation}: allow this URL in the proxy or filter on the way"),
@@ -355,6 +361,9 @@ async fn diagnose_status(response: Response, observation: &str) -> VendorRequest
                  After a restore or rebuild, get a new activation code for `leasehold cloud enroll`";
             failure(message).with_cause(FailureCause::Other, observation)
         }
+        StatusCode::INTERNAL_SERVER_ERROR
+        | StatusCode::BAD_GATEWAY
+        | StatusCode::GATEWAY_TIMEOUT => VendorRequestError::vendor_failure(observation),
         _ => failure(&format!("{observation}: is this the URL of a License Node?"))
             .with_cause(FailureCause::Other, observation),
     }

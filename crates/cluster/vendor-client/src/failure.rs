@@ -43,6 +43,8 @@ pub enum FailureCause {
     CaptivePortal,
     /// The License Node is overloaded, or limits the rate of requests.
     Busy,
+    /// The License Node, or the vendor's gateway in front of it, has answered with a server error.
+    VendorFailure,
     /// The connection broke, or there was no answer in time.
     ConnectionFailed,
     Other,
@@ -71,6 +73,14 @@ impl VendorRequestError {
         let message =
             "the proxy wants a user and a password, or other ones: see [cloud] proxy_user";
         Self { cause: FailureCause::ProxyAuth, ..Self::new(ExchangeStep::Proxy, message) }
+    }
+
+    /// The error for a server error from the vendor's side.
+    pub(crate) fn vendor_failure(observation: &str) -> Self {
+        let message =
+            format!("{observation}: the License Node is down or failing. Tell your vendor");
+        Self::new(ExchangeStep::Answer, &message)
+            .with_cause(FailureCause::VendorFailure, observation)
     }
 
     /// Classifies an error of `reqwest`, which means that no complete response has arrived.
@@ -102,7 +112,12 @@ impl VendorRequestError {
             return Self::new(ExchangeStep::Connect, &message)
                 .with_cause(FailureCause::ConnectionFailed, observation);
         }
-        let message = format!("{observation}: is this the URL of a License Node?");
+        let advice = if error.is_timeout() {
+            "the connection opened, so ask your vendor whether the License Node hangs or is slow"
+        } else {
+            "the connection opened, and broke. Is this the URL of a License Node? If so, ask your vendor"
+        };
+        let message = format!("{observation}: {advice}");
         Self::new(ExchangeStep::Answer, &message)
             .with_cause(FailureCause::ConnectionFailed, observation)
     }

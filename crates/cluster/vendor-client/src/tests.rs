@@ -116,7 +116,9 @@ async fn each_unexpected_response_of_a_server_is_diagnosed() {
             "to http://portal.example/ is not followed",
         ),
         (format!("307 Temporary Redirect\r\n{EMPTY_BODY}"), "to nowhere is not followed"),
-        (format!("502 Bad Gateway\r\n{EMPTY_BODY}"), "is this the URL of a License Node?"),
+        (format!("502 Bad Gateway\r\n{EMPTY_BODY}"), "Tell your vendor"),
+        (format!("504 Gateway Timeout\r\nServer: nginx\r\n{EMPTY_BODY}"), "Tell your vendor"),
+        (format!("500 Internal Server Error\r\n{EMPTY_BODY}"), "Tell your vendor"),
         (format!("400 Bad Request\r\n{EMPTY_BODY}"), "the vendor does not know this cluster"),
         (format!("404 Not Found\r\n{html}"), "404 Not Found: is this the URL"),
         (format!("503 Service Unavailable\r\n{EMPTY_BODY}"), "the License Node is busy"),
@@ -181,9 +183,9 @@ async fn too_long_too_slow_and_garbled_answers_end_in_an_error() {
         start_server("SSH-2.0-OpenSSH_9.2\r\n".to_owned(), Vec::new(), REQUEST_TIMEOUT).await;
     let rows = [
         (flood, "this is not the answer of a License Node"),
-        (drip, "no complete answer in time"),
-        (silence, "no complete answer in time"),
-        (garbage, "is this the URL of a License Node?"),
+        (drip, "no complete answer in time: the connection opened, so ask your vendor"),
+        (silence, "no complete answer in time: the connection opened, so ask your vendor"),
+        (garbage, "Is this the URL of a License Node?"),
     ];
     for (url, expected) in rows {
         let result = tokio::time::timeout(REQUEST_TIMEOUT * 5, exchange(&url)).await;

@@ -24,7 +24,7 @@ use tokio::time::{Instant, timeout};
 
 use super::path_recorder::{PathAborted, PathRecorder, PathTarget, STEP_TIMEOUT, StepFinding};
 use super::steps::{
-    self, FirstHop, OpenedTcpConnection, describe_rejected_certificate, handshake_repair, host_of,
+    self, FirstHop, OpenedTcpConnection, describe_rejected_certificate, host_of,
     large_bodies_repair,
 };
 use super::{DoctorInner, clocks};
@@ -37,6 +37,8 @@ const PASSWORD_HEAD_START: Duration = Duration::from_secs(1);
 const KEY_SET_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for a new connection and a megabyte. It is enough at 2 Mbit/s.
 const LARGE_BODY_TIMEOUT: Duration = Duration::from_secs(5);
+/// If the small request takes this long, the upload can miss its timeout on a healthy path.
+const SLOW_ANSWER: Duration = Duration::from_secs(1);
 
 const CORRECT_URL_ADVICE: &str = "correct it with `leasehold cloud endpoints URL`";
 
@@ -207,7 +209,10 @@ impl VendorCheck<'_> {
             ),
             None => (
                 Kind::Answer,
-                self.no_answer_finding(&format!("no answer in {}", self.recorder.elapsed_text())),
+                self.hanging_finding(format!(
+                    "the connection opened, but no answer came in {}",
+                    self.recorder.elapsed_text()
+                )),
             ),
         };
         Err(self.recorder.fail(kind, &finding))
@@ -233,6 +238,14 @@ impl VendorCheck<'_> {
     async fn check_large_body(&mut self, probe: &VendorProbe) -> Result<(), PathAborted> {
         let upload =
             self.recorder.with_timeout(LARGE_BODY_TIMEOUT, probe.send_large_body(self.url)).await;
+        let slow_answer = self.recorder.round_trip.filter(|time| *time >= SLOW_ANSWER);
+        if let (None, Some(time)) = (&upload, slow_answer) {
+            let seen = format!(
+                "the License Node is slow: a small request took {time:.1?}, and 1 MiB got no answer in {}",
+                self.recorder.elapsed_text()
+            );
+            return Err(self.recorder.fail(Kind::LargeBodies, &self.hanging_finding(seen)));
+        }
         let outcome = match &upload {
             Some(Ok(())) => {
                 self.recorder.pass(Kind::LargeBodies, "1 MiB arrived at the License Node");
@@ -241,6 +254,9 @@ impl VendorCheck<'_> {
             Some(Err(failure)) if failure.cause == FailureCause::Busy => {
                 self.recorder.warn(Kind::LargeBodies, &self.diagnose_failure(failure));
                 return Err(PathAborted);
+            }
+            Some(Err(failure)) if failure.cause == FailureCause::VendorFailure => {
+                return Err(self.recorder.fail(Kind::LargeBodies, &self.diagnose_failure(failure)));
             }
             Some(Err(failure)) if failure.cause == FailureCause::ConnectionFailed => {
                 format!("the request failed: {}", failure.observation)
@@ -267,8 +283,14 @@ impl VendorCheck<'_> {
         failure: Option<VendorRequestError>,
         tcp: TcpStream,
     ) -> StepFinding {
-        let handshake_finding =
-            |seen| StepFinding::new(seen, handshake_repair(self.recorder, &self.firewall_rule));
+        let handshake_finding = |seen| {
+            let repair = format!(
+                "Ask your vendor whether the License Node is down or hangs. If it is healthy, give all \
+                 devices on the way the same MTU, and in the firewall, {}, without TLS inspection.",
+                self.firewall_rule
+            );
+            StepFinding::new(seen, repair)
+        };
         let Some(failure) = failure else {
             return handshake_finding(format!(
                 "the handshake did not end in {}",
@@ -331,6 +353,10 @@ impl VendorCheck<'_> {
                 format!("{proxy} forbids the host: {seen}"),
                 format!("Allow requests from node {from} to {server} in {proxy}."),
             ),
+            FailureCause::UpstreamUnreachable if self.proxy().is_none() => {
+                self.server_error_finding(seen.as_str())
+            }
+            FailureCause::VendorFailure => self.server_error_finding(seen.as_str()),
             FailureCause::UpstreamUnreachable => self.proxy_upstream_finding(seen.as_str()),
             FailureCause::ResponseAltered => StepFinding::new(
                 seen.as_str(),
@@ -358,7 +384,7 @@ impl VendorCheck<'_> {
                     ),
                 )
             }
-            FailureCause::ConnectionFailed => self.no_answer_finding(seen.as_str()),
+            FailureCause::ConnectionFailed => self.broken_connection_finding(seen.as_str()),
             FailureCause::Tls(_) | FailureCause::Other => StepFinding::new(
                 format!("the server is no License Node: it answered with {seen}"),
                 format!("Ask the vendor for the URL, and {CORRECT_URL_ADVICE}."),
@@ -393,17 +419,40 @@ impl VendorCheck<'_> {
         StepFinding::new(
             format!("the proxy can't reach {}: {seen}", self.server),
             format!(
-                "Check that the proxy finds the name {host}, and that the License Node runs. In the \
-                 firewall, allow TCP from the proxy to {host}, port {port}."
+                "Ask your vendor whether the License Node runs. If it does, check that the proxy finds \
+                 the name {host}, and in the firewall, allow TCP from the proxy to {host}, port {port}."
             ),
         )
     }
 
-    fn no_answer_finding(&self, seen: &str) -> StepFinding {
+    fn server_error_finding(&self, seen: &str) -> StepFinding {
+        // A proxy sees only plain HTTP, and may answer in the vendor's place.
+        let otherwise = if self.proxy().is_some() && !is_https(self.url) {
+            "If it is healthy, read the proxy's log."
+        } else {
+            "Your network passes the request on."
+        };
+        StepFinding::new(
+            format!("the License Node is down or failing: the answer was {seen}"),
+            format!("Tell your vendor that {} fails. {otherwise}", self.url),
+        )
+    }
+
+    fn hanging_finding(&self, seen: String) -> StepFinding {
+        let repair = format!(
+            "Ask your vendor whether the License Node at {} hangs or is overloaded. If it is healthy, \
+             look for a filter or a slow link on the way.",
+            self.server
+        );
+        StepFinding::new(seen, repair)
+    }
+
+    fn broken_connection_finding(&self, seen: &str) -> StepFinding {
         StepFinding::new(
             format!("the connection opened, but the request failed: {seen}"),
             format!(
-                "In the firewall, {}, also for HTTP. If the URL is wrong, {CORRECT_URL_ADVICE}.",
+                "Ask your vendor whether the License Node runs. If it does, in the firewall, {}, also \
+                 for HTTP. If the URL is wrong, {CORRECT_URL_ADVICE}.",
                 self.firewall_rule
             ),
         )
