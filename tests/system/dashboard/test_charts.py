@@ -5,7 +5,7 @@ import datetime
 import re
 
 import pytest
-from cluster import in_days, license_sets
+from cluster import in_days, license_sets, until
 from playwright.sync_api import expect
 
 # Its offset is +04:30 all year.
@@ -110,3 +110,34 @@ def test_capacity_counts_only_the_callers_whom_more_units_would_have_served(one_
     person.page.get_by_label("Month").select_option(f"{last_month:%Y-%m}")
     person.press("Show")
     person.sees("Nothing is recorded for this month.")
+
+
+@pytest.mark.parametrize("route", ["direct"])
+def test_the_page_and_the_command_agree_on_what_was_bought_too_much(one_node, sign_in):
+    node = one_node.nodes[0]
+    one_node.engine(node, "asr.tier1=31")
+    node.command("failover", "activate", "backup", "--reason", "a busy day")
+    one_node.engine(node, "asr.tier2=10")
+
+    def peaks():
+        return [it["peak"] for it in node.ask("capacity")["features"]]
+
+    until("the peaks are recorded", lambda: peaks() == [31, 10, 0])
+    capacity = node.ask("capacity", "asr.tier2")
+    assert 0 < capacity["known_s"] < 3600 < capacity["duration_s"]
+    assert [(it["set"], it["largest_use"]) for it in capacity["backup_sets"]] == [("backup", 4)]
+    assert node.ask("capacity", "--in", in_days(-5))["features"] == []
+    assert "no license set has" in node.command("capacity", "typo", check=False).stderr
+
+    person = sign_in(node, "viewer")
+    person.go_to("Capacity")
+    person.follow("Did we buy too much?")
+    person.sees("The figures cover under 0.1 % of this time")
+    person.sees(re.compile(r"asr\.tier110010031 \w+ \d+3169under"), within="#table-features")
+    person.sees("backupasr.tier2441", within="#table-backups")
+
+    # A feature keeps its history when it is no longer licensed.
+    one_node.install(license_sets().replace("tts.emma", "tts.noah"))
+    person.sees(re.compile("tts.noah.*tts.emma400"), within="#table-features")
+    person.go_to("Usage")
+    person.sees("tts.emma not licensed today")

@@ -309,3 +309,34 @@ def test_a_button_keeps_the_focus_when_the_one_before_it_disappears(three_sites,
     leader.command("failover", "activate", "backup", "--reason", "the site is down")
     person.sees_no("Activate backup")
     expect(button).to_be_focused()
+
+
+@full
+@pytest.mark.parametrize("route", ["direct"])
+def test_a_drained_a_fenced_and_a_removed_node_do_not_look_dead(three_sites, sign_in):
+    leader, (own, other) = three_sites.leader(), three_sites.followers()
+    person = sign_in(own)
+    leader.command("site", "drain", other.site, "--for", "4h", "--reason", "new disks")
+    person.sees("The drain ends by itself in")
+    person.go_to("License sets")
+    person.sees(f"site {other.site} is drained by admin (new disks), for")
+    person.go_to("Events and audit")
+    person.sees(f"Drain site {other.site} (for 4h)", within="#audit-trail")
+    leader.command("site", "resume", other.site)
+
+    leader.command("node", "fence", other.id, "--reason", "a test")
+    person.go_to("Sites and nodes")
+    person.sees(f"{other.site}fenced1 of 1")
+    person.sees("up, fenced")
+    person.go_to("Overview")
+    person.sees(f"Site {other.site} runs, but has granted nothing")
+    person.sees_no("Last sign of life")
+    leader.command("node", "unfence", other.id)
+    other.wait_until_live()
+
+    person.open("/change", what="remove", of=own.id)
+    person.page.get_by_label("Reason").fill("a test")
+    person.page.get_by_label("to confirm").fill(own.name)
+    person.press(f"Remove {own.name}")
+    person.sees(f"Node {own.name} was removed, and its dashboard ends with it.")
+    person.sees_no(re.compile("down or isolated|unreachable"))

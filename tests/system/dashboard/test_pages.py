@@ -26,6 +26,7 @@ PAGES = {
     "usage-of-feature": ("/usage", {"feature": "asr.tier2", "range": "hour"}),
     "billed": ("/usage", {"show": "billed"}),
     "capacity": ("/capacity", {}),
+    "surplus": ("/capacity", {"show": "surplus", "range": "year"}),
     "events": ("/events", {}),
     "diagnostics": ("/diagnostics", {}),
     "vendor": ("/vendor", {}),
@@ -160,6 +161,49 @@ def test_no_page_is_wider_than_a_phone(node, sign_in):
         person.open(path, **fields)
         person.screenshot(f"{name}-phone")
         assert not is_too_wide(person.page), name
+
+
+def test_a_phone_shows_the_columns_that_matter(node, sign_in):
+    person = sign_in(node, viewport={"width": 390, "height": 844})
+    for name, table, column in [
+        ("overview", "features", "Free"),
+        ("features", "features", "Free"),
+        ("denials", "sets", "Free"),
+        ("denials", "denials", "Wanted"),
+        ("surplus", "features", "Spare"),
+        ("events", "entries", "Action"),
+    ]:
+        path, fields = PAGES[name]
+        person.open(path, **fields)
+        frame = person.page.locator(f"#table-{table}")
+        outer, header = frame.bounding_box(), frame.locator("th", has_text=column).bounding_box()
+        assert header["x"] + header["width"] <= outer["x"] + outer["width"], (name, column)
+    expect(frame.get_by_text(f"Reason: {TYPED}").first).to_be_visible()
+
+
+@pytest.mark.parametrize(("width", "height"), [(1920, 1080), (1366, 768)])
+def test_the_wall_screen_needs_no_scrolling(node, sign_in, width, height):
+    person = sign_in(node, "viewer", viewport={"width": width, "height": height})
+    person.open("/", wall=1)
+    assert person.page.evaluate("document.documentElement.scrollHeight") <= height
+
+
+def test_the_command_under_explain_asks_the_same_question(node, sign_in):
+    person = sign_in(node, "viewer")
+    person.open("/denials", feature="tts.emma", units=41, site="west", client="ivr 1")
+    person.sees("leasehold explain tts.emma --units 41 --site west --client 'ivr 1'")
+
+
+def test_a_click_on_a_client_selects_no_longer_name(one_node, sign_in):
+    node = one_node.nodes[0]
+    give_name(one_node, "ivr", "engine", "ivr")
+    one_node.engine(node, "asr.tier1=3", "tts.emma=2", holder="ivr")
+    one_node.engine(node, "asr.tier1", holder="ivr-2")
+    person = sign_in(node, "viewer")
+    person.open("/engines")
+    person.page.get_by_role("link", name="ivr", exact=True).click()
+    person.sees("asr.tier1 and 1 more", within="#table-holders")
+    person.sees_no("ivr-2")
 
 
 def test_what_people_typed_appears_as_text(node, sign_in):

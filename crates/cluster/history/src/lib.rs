@@ -10,6 +10,7 @@
 pub mod archive;
 mod block;
 pub mod calendar;
+pub mod capacity;
 mod column;
 mod health;
 mod policy_denials;

@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use leasehold_display::{configured_time_zone, format_rough_duration};
-use leasehold_health::{ClusterOverview, Verdict};
+use leasehold_health::{ClusterOverview, Grade, Verdict};
 use leasehold_pages::Headline;
 use leasehold_wire::v1;
 use tonic::Status;
@@ -42,7 +42,12 @@ pub(crate) async fn fetch(api: &InProcessApi) -> Result<ClusterOverview, Status>
 
 /// The top of every page: the cluster's health, and the source and age of the numbers.
 pub(crate) fn headline(overview: &ClusterOverview) -> Headline {
-    let Verdict { grade, sentence } = overview.verdict();
+    let Verdict { grade, sentence } = if overview.is_removed() {
+        let sentence = "This node was removed. Open the dashboard of another node.".to_owned();
+        Verdict { grade: Grade::Warn, sentence }
+    } else {
+        overview.verdict()
+    };
     let leader = overview.status.leader.map_or("none".to_owned(), |id| overview.node_name(id));
     // Without a leader, the state is as old as the last heartbeat that this node has applied.
     // `picture_age_ms` is that age. Otherwise, the age is that of the oldest node statistics.

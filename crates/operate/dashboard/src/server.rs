@@ -149,7 +149,13 @@ async fn submit_action(
     let (head, body) = request.into_parts();
     let (user, form) = server.read_verified_form(&head, body).await?;
     let context = server.page_context(&user, form).await?;
+    let removes_own_node = context.query.text("what") == "remove"
+        && context.query.number("of") == context.overview.status.answering_node;
     match changes::perform(&context).await {
+        // This node is ending, so it could not answer the request that follows a redirect.
+        Ok(_) if removes_own_node => {
+            Ok(server.render_static(&user, &context, &pages::nodes::removed_page(&context)))
+        }
         Ok(OperatorActionOutcome { mut notice, result_page }) => {
             if notice.len() > MAX_NOTICE_BYTES {
                 notice.truncate(notice.floor_char_boundary(MAX_NOTICE_BYTES));

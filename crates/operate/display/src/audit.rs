@@ -5,19 +5,116 @@ use std::collections::BTreeMap;
 
 use leasehold_wire::v1;
 
+use crate::{format_duration, format_enum_name};
+
 /// The name in the client's certificate, or a placeholder if there is none.
 #[must_use]
 pub fn audit_user_label(entry: &v1::AuditEntry) -> &str {
     if entry.who.is_empty() { "no name" } else { &entry.who }
 }
 
-/// The action, followed by its parameters as `name=value`, sorted by name.
+/// The requests that have their own words, and the parameter that follows those words.
+const ACTIONS: &[(&str, &str, &str)] = &[
+    ("AcknowledgeOutages", "acknowledge the outages", "up_to"),
+    ("ActivateSet", "activate backup set", "set"),
+    ("AddNode", "add a node at", "peer_address"),
+    ("ApplyPolicy", "apply the policy", "file_name"),
+    ("AskVendor", "send a report", ""),
+    ("CreateInvitation", "invite", "name"),
+    ("DrainSite", "drain site", "site"),
+    ("EndSession", "revoke the access of", "name"),
+    ("Enrol", "enroll with the vendor", ""),
+    ("Evict", "evict calls", ""),
+    ("FenceNode", "fence node", "node_id"),
+    ("InitCluster", "create the cluster", ""),
+    ("InstallEntitlement", "install an entitlement", ""),
+    ("JoinCluster", "join the cluster via", "via"),
+    ("PlaceSet", "place set", "set"),
+    ("PostForm", "send a form", ""),
+    ("PromoteNode", "give a vote to node", "node_id"),
+    ("RaiseLevel", "raise the format level", ""),
+    ("RemoveNode", "remove node", "node_id"),
+    ("ResumeSite", "resume site", "site"),
+    ("RevokeCertificate", "revoke certificate", "id"),
+    ("SetCloudUrls", "change the vendor's URLs", ""),
+    ("SetNodeAddress", "change the address of node", "node_id"),
+    ("StandDownSet", "return to standby: backup set", "set"),
+    ("StepDown", "move the leadership away from node", "node_id"),
+    ("UnfenceNode", "unfence node", "node_id"),
+];
+
+/// The request in an operator's words, such as `drain site east (for 4h)`. Nodes have their ids.
 #[must_use]
 pub fn describe_audit_action(entry: &v1::AuditEntry) -> String {
-    let sorted: BTreeMap<_, _> = entry.parameters.iter().collect();
-    let parameters: String =
-        sorted.iter().map(|(name, value)| format!(" {name}={value}")).collect();
-    entry.action.clone() + &parameters
+    let mut parameters: BTreeMap<&str, &str> =
+        entry.parameters.iter().map(|(name, value)| (&**name, &**value)).collect();
+    let known = ACTIONS.iter().find(|(action, ..)| *action == entry.action);
+    let subject = known.and_then(|(.., name)| parameters.remove(name));
+    let action = match (entry.action.as_str(), known, subject) {
+        ("AcknowledgeOutages", Some((_, words, _)), _) => (*words).to_owned(),
+        ("StepDown", _, None) => "move the leadership".to_owned(),
+        ("EndSession", _, _) => {
+            let number = parameters.remove("number").unwrap_or("0");
+            let session = format!("session {number}");
+            format!("revoke the access of {}", subject.unwrap_or(&session))
+        }
+        (_, Some((_, words, _)), Some(subject)) => format!("{words} {subject}"),
+        (_, Some((_, words, _)), None) => (*words).to_owned(),
+        (action, None, _) => split_words(action),
+    };
+    let details =
+        parameters.into_iter().filter_map(|(name, value)| describe_parameter(name, value));
+    match details.collect::<Vec<_>>().join(", ").as_str() {
+        "" => action,
+        details => format!("{action} ({details})"),
+    }
+}
+
+/// Turns `SaveBackup` into `save backup`.
+fn split_words(action: &str) -> String {
+    let mut words = String::new();
+    for letter in action.chars() {
+        if letter.is_uppercase() && !words.is_empty() {
+            words.push(' ');
+        }
+        words.extend(letter.to_lowercase());
+    }
+    words
+}
+
+/// `None` for a secret and for a file's content, which the entry only has placeholders for.
+fn describe_parameter(name: &str, value: &str) -> Option<String> {
+    if value == "(secret)" || (value.starts_with('(') && value.ends_with(" bytes)")) {
+        return None;
+    }
+    let label = name.trim_end_matches("_ms").trim_end_matches("_id").replace('_', " ");
+    Some(match (name, value.parse::<u64>()) {
+        _ if value == "true" || value.is_empty() => label,
+        (_, Ok(ms)) if name.ends_with("_ms") && ms % 1_000 == 0 => {
+            format!("{label} {}", format_duration(ms))
+        }
+        (_, Ok(ms)) if name.ends_with("_ms") => format!("{label} {ms}ms"),
+        ("timings" | "placement", _) => describe_message(value),
+        ("away" | "activate" | "stand_down", _) => {
+            let variant = value.split_once('_').map_or(value, |(_, variant)| variant);
+            format!("{label} {}", format_enum_name(variant, ""))
+        }
+        _ => format!("{label} {value}"),
+    })
+}
+
+/// The fields of a nested message, which the entry has as `away=AWAY_IDLE covers=east, west`.
+fn describe_message(text: &str) -> String {
+    let mut fields: Vec<(&str, String)> = Vec::new();
+    for word in text.split(' ') {
+        if let Some((name, value)) = word.split_once('=') {
+            fields.push((name, value.to_owned()));
+        } else if let Some((_, list)) = fields.last_mut() {
+            list.extend([" ", word]);
+        }
+    }
+    let fields = fields.iter().filter_map(|(name, value)| describe_parameter(name, value));
+    fields.collect::<Vec<_>>().join(", ")
 }
 
 /// A result as one word, such as `done` or `refused`.
@@ -34,4 +131,42 @@ pub fn describe_audit_result(entry: &v1::AuditEntry) -> String {
     let detail =
         if entry.detail.is_empty() { String::new() } else { format!(": {}", entry.detail) };
     audit_result_name(entry.result()) + &repeats + &detail
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_action_is_in_an_operators_words() {
+        let rows: [(_, &[(&str, &str)], _); 9] = [
+            ("DrainSite", &[("site", "east"), ("for_ms", "14400000")], "drain site east (for 4h)"),
+            ("EndSession", &[("number", "4"), ("name", "Dana")], "revoke the access of Dana"),
+            ("EndSession", &[("number", "4")], "revoke the access of session 4"),
+            (
+                "FenceNode",
+                &[("node_id", "2"), ("powered_off", "true")],
+                "fence node 2 (powered off)",
+            ),
+            ("InstallEntitlement", &[("entitlement", "(6 bytes)")], "install an entitlement"),
+            (
+                "SetTimings",
+                &[("timings", "lease_ms=9000 margin_ms=100")],
+                "set timings (lease 9s, margin 100ms)",
+            ),
+            (
+                "PlaceSet",
+                &[("set", "spare"), ("placement", "away=AWAY_HOME_DOWN covers=a, b")],
+                "place set spare (away home down, covers a, b)",
+            ),
+            ("SignIn", &[], "sign in"),
+            ("connect", &[], "connect"),
+        ];
+        for (action, parameters, expected) in rows {
+            let parameters = parameters.iter().map(|&(name, value)| (name.into(), value.into()));
+            let (action, parameters) = (action.to_owned(), parameters.collect());
+            let entry = v1::AuditEntry { action, parameters, ..Default::default() };
+            assert_eq!(describe_audit_action(&entry), expected);
+        }
+    }
 }

@@ -5,6 +5,8 @@
 
 use leasehold_wire::v1;
 
+use crate::{format_duration, parse_duration_ms};
+
 /// The kinds of events by which screens follow a failover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailoverEvent {
@@ -49,11 +51,17 @@ impl FailoverEvent {
     }
 }
 
-/// Events of other kinds keep the API's text.
+/// Most events of other kinds keep the API's text.
 #[must_use]
 pub fn describe_event(event: &v1::Event) -> String {
     let v1::Event { text, node_id: node, site, set, .. } = event;
-    let Some(kind) = FailoverEvent::of(event) else { return text.clone() };
+    let Some(kind) = FailoverEvent::of(event) else {
+        return match event.kind.as_str() {
+            "outage.ended" => text.split_once(": ").map_or(&**text, |(_, rest)| rest).to_owned(),
+            "outage.acknowledged" => "an operator acknowledged the cluster's outages".to_owned(),
+            _ => text.clone(),
+        };
+    };
     match kind {
         FailoverEvent::NodeUp => format!("node {node} is up"),
         FailoverEvent::NodeDown => format!("node {node} is down"),
@@ -67,7 +75,31 @@ pub fn describe_event(event: &v1::Event) -> String {
         FailoverEvent::SiteDown => format!("site {site} is down"),
         FailoverEvent::SiteUp => format!("site {site} is up again"),
         FailoverEvent::SiteRecovered => format!("site {site} has stayed up, so its failover ends"),
-        FailoverEvent::SiteDrained => text.clone(),
+        FailoverEvent::SiteDrained => with_readable_duration(text).unwrap_or_else(|| text.clone()),
         FailoverEvent::BackupActivated => format!("backup set {set} is active"),
+    }
+}
+
+/// Turns `… for 14400 s: …` into `… for 4h: …`.
+fn with_readable_duration(text: &str) -> Option<String> {
+    let (before, rest) = text.split_once(" for ")?;
+    let (seconds, after) = rest.split_once(':')?;
+    Some(format!("{before} for {}:{after}", format_duration(parse_duration_ms(seconds)?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_event_has_no_number_of_an_outage_and_no_long_count_of_seconds() {
+        for (kind, text, expected) in [
+            ("outage.ended", "cluster outage 3: no node could grant", "no node could grant"),
+            ("site.drained", "drained for 14400 s: it grants", "drained for 4h: it grants"),
+            ("site.drained", "drained: it grants", "drained: it grants"),
+        ] {
+            let event = v1::Event { kind: kind.into(), text: text.into(), ..Default::default() };
+            assert_eq!(describe_event(&event), expected);
+        }
     }
 }

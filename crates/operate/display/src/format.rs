@@ -10,6 +10,12 @@ pub fn format_duration(ms: u64) -> String {
     format!("{:#}", SignedDuration::from_secs(seconds))
 }
 
+/// A duration, rounded up to the minute.
+#[must_use]
+pub fn format_minutes(ms: u64) -> String {
+    format_duration(ms.div_ceil(60_000).saturating_mul(60_000))
+}
+
 /// Reads what [`format_duration`] prints, and what people write, such as `90 min` or `2 days`.
 #[must_use]
 pub fn parse_duration_ms(text: &str) -> Option<u64> {
@@ -126,6 +132,22 @@ pub fn format_list(names: impl IntoIterator<Item = impl ToString>) -> String {
     }
 }
 
+/// A name that stands for several, such as `cpa and 3 more`.
+#[must_use]
+pub fn format_with_more(name: &str, more: u64) -> String {
+    if more == 0 { name.to_owned() } else { format!("{name} and {more} more") }
+}
+
+/// A text as one word of a command that people copy into a POSIX shell.
+#[must_use]
+pub fn quote_for_shell(text: &str) -> String {
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.:@/+".contains(letter);
+    if !text.is_empty() && text.chars().all(is_plain) {
+        return text.to_owned();
+    }
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
 /// Breaks a text into lines of at most `width` characters, which begin with `first` and then `rest`.
 /// A word, or a command in backticks, is never broken, so that it can be copied.
 #[must_use]
@@ -195,5 +217,11 @@ mod tests {
     fn a_sentence_ends_with_one_mark() {
         let sentences = ["it is down", "it is down.", "is it down?", ""].map(to_sentence);
         assert_eq!(sentences, ["It is down.", "It is down.", "Is it down?", ""]);
+    }
+
+    #[test]
+    fn a_shell_reads_any_name_as_one_word() {
+        let words = ["ivr-1.east", "a b", "it's $HOME"].map(quote_for_shell);
+        assert_eq!(words, ["ivr-1.east", "'a b'", r"'it'\''s $HOME'"]);
     }
 }

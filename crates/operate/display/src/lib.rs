@@ -8,6 +8,7 @@
 
 mod audit;
 mod callers;
+mod capacity;
 mod denials;
 mod diagnostics;
 mod events;
@@ -28,6 +29,10 @@ pub use callers::{
     harmed_calls_reason, harmed_calls_rule, history_lost_calls, history_went_without,
     known_call_count,
 };
+pub use capacity::{
+    BACKUP_PEAK_NOTE, FORGOTTEN_ACTIVATIONS_NOTE, describe_capacity_coverage, format_bought_then,
+    format_share, spare_units,
+};
 pub use denials::{
     denied_caller_name, describe_denied_caller, describe_dry_run_denial, describe_dry_run_tenant,
     describe_expectation, describe_obstacle, describe_reason, is_intended_denial, is_lockout,
@@ -37,15 +42,16 @@ pub use diagnostics::{diagnostic_result_name, diagnostic_step_label, diagnostic_
 pub use events::{FailoverEvent, describe_event};
 pub use format::{
     configured_time_zone, format_count, format_distinct_minute, format_duration, format_enum_name,
-    format_list, format_local_minute, format_local_time, format_rough_duration, format_some,
-    format_tenths, format_time, format_timestamp, format_us_as_ms, ms_since, parse_duration_ms,
-    to_sentence, wrap,
+    format_list, format_local_minute, format_local_time, format_minutes, format_rough_duration,
+    format_some, format_tenths, format_time, format_timestamp, format_us_as_ms, format_with_more,
+    ms_since, parse_duration_ms, quote_for_shell, to_sentence, wrap,
 };
 pub use isolation::{UNLIMITED_AUTONOMY_MS, describe_isolated_service, describe_isolation_limits};
 pub use node_names::NodeNames;
 pub use states::{
-    SiteState, contact_state_label, contact_state_name, describe_burst_limit, lease_state_name,
-    node_role_label, node_role_name, node_state_label, outside_term_name, recovery_advice,
-    set_kind_label, set_kind_name, set_state_label, set_state_name,
+    SiteState, contact_state_label, contact_state_name, describe_burst_limit, describe_drain,
+    is_site_fenced, lease_state_name, node_role_label, node_role_name, node_state_label,
+    outside_term_name, recovery_advice, set_kind_label, set_kind_name, set_state_label,
+    set_state_name,
 };
 pub use table::{new_table, new_tenant_table, render_table, render_table_within};

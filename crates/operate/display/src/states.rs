@@ -9,7 +9,7 @@
 
 use leasehold_wire::v1::{self, ContactState, LeaseState, NodeRole, SetKind, SetState};
 
-use crate::format_enum_name;
+use crate::{format_enum_name, format_minutes};
 
 /// The state of a node's lease on the command line. `fenced`: an operator has ended the lease.
 /// `silent`: the lease still runs, but no heartbeats arrive. `alone`: the node is isolated.
@@ -28,7 +28,7 @@ pub fn lease_state_name(lease: LeaseState) -> &'static str {
 }
 
 /// A node is up or down, whatever its lease does. Without a leader, no lease is renewed, so only
-/// whether a node answers counts.
+/// whether a node answers counts. One that doesn't may be healthy, if the answering node is cut off.
 #[must_use]
 pub fn node_state_label(
     node: &v1::NodeStatus,
@@ -40,10 +40,13 @@ pub fn node_state_label(
     });
     match (node.lease(), answers) {
         (LeaseState::Removed, _) => "removed",
+        (LeaseState::Fenced, Some(Some(true))) => "up, fenced",
+        (LeaseState::Fenced, _) if node.is_up => "up, fenced",
         (LeaseState::Fenced, _) => "fenced",
         (_, Some(None)) => "not known",
         (_, Some(Some(true))) | (LeaseState::Live, None) => "up",
-        (_, Some(Some(false))) | (LeaseState::Alone, None) => "down or isolated",
+        (_, Some(Some(false))) => "unreachable",
+        (LeaseState::Alone, None) => "down or isolated",
         (LeaseState::None | LeaseState::Ended, None) if node.is_up => "starting",
         (LeaseState::Silent, None) if node.is_up => "up",
         (
@@ -107,6 +110,27 @@ impl SiteState {
     #[must_use]
     pub fn label(self) -> &'static str {
         if self == Self::Silent { Self::Down.name() } else { self.name() }
+    }
+}
+
+/// Whether a site grants nothing only because operators have fenced its nodes, which all run.
+#[must_use]
+pub fn is_site_fenced(status: &v1::StatusResponse, site: &str) -> bool {
+    let members = status.nodes.iter().filter(|node| node.lease() != LeaseState::Removed);
+    let mut own = members.filter(|node| node.site == site).peekable();
+    own.peek().is_some() && own.all(|node| node.lease() == LeaseState::Fenced && node.is_up)
+}
+
+/// Who has drained a site, why and until when, such as `drained by anna (new disks), for 3h 20m more`.
+#[must_use]
+pub fn describe_drain(drain: &v1::SiteDrain) -> String {
+    let by = drain.word.as_ref().map_or_default(|order| match order.reason.as_str() {
+        "" => format!(" by {}", order.by),
+        reason => format!(" by {} ({reason})", order.by),
+    });
+    match drain.ends_in_ms {
+        Some(ms) => format!("drained{by}, for {} more", format_minutes(ms)),
+        None => format!("drained{by}, until it is resumed"),
     }
 }
 
@@ -194,4 +218,29 @@ pub fn contact_state_label(contact: ContactState) -> &'static str {
 pub fn recovery_advice(silent_voters: &[u64]) -> String {
     let lost: Vec<String> = silent_voters.iter().map(u64::to_string).collect();
     format!("If they stay away, see `leasehold recover --lost {} --dry-run`", lost.join(","))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fenced_node_that_runs_is_up() {
+        for (is_up, label) in [(true, "up, fenced"), (false, "fenced")] {
+            let lease = LeaseState::Fenced.into();
+            let node =
+                v1::NodeStatus { lease, is_up, site: "east".to_owned(), ..Default::default() };
+            assert_eq!(node_state_label(&node, None), label);
+            let status = v1::StatusResponse { nodes: vec![node], ..Default::default() };
+            assert_eq!(["east", "west"].map(|site| is_site_fenced(&status, site)), [is_up, false]);
+        }
+    }
+
+    #[test]
+    fn a_drain_says_who_why_and_until_when() {
+        let [by, reason] = ["anna", "new disks"].map(str::to_owned);
+        let word = Some(v1::Override { by, reason, ..Default::default() });
+        let drain = v1::SiteDrain { word, ends_in_ms: Some(14_399_000), suspended: false };
+        assert_eq!(describe_drain(&drain), "drained by anna (new disks), for 4h more");
+    }
 }

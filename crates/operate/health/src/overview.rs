@@ -94,6 +94,11 @@ impl ClusterOverview {
         self.status.nodes.iter().filter(|node| node.lease() != LeaseState::Removed)
     }
 
+    /// Whether the answering node was removed. The members reject it, so it knows nothing about them.
+    pub fn is_removed(&self) -> bool {
+        self.node(self.status.answering_node).is_some_and(|own| own.lease() == LeaseState::Removed)
+    }
+
     pub fn node(&self, id: u64) -> Option<&v1::NodeStatus> {
         // The API lists the nodes in the order of their ids.
         let nodes = &self.status.nodes;

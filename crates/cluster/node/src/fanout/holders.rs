@@ -93,7 +93,11 @@ fn build_page(
         units: holder.units,
         checkouts: holder.checkouts,
     }));
-    let mut holders = if request.by_engine { by_engine } else { by_client };
+    let mut holders = match (request.by_engine, request.join_features) {
+        (true, true) => group_by_process(&by_engine),
+        (true, false) => by_engine,
+        (false, _) => by_client,
+    };
     let count = holders.len() as u64;
     sort_holders(&mut holders, request);
     v1::ListHoldersResponse { holders, count, features, tenants, ..Default::default() }
@@ -157,6 +161,41 @@ fn group_by_client(by_engine: &[v1::Holder]) -> Vec<v1::Holder> {
             .or_insert_with(|| holder.clone());
     }
     by_client.into_values().collect()
+}
+
+/// Joins the rows of each process. The row names the feature and the tenant with the most units.
+fn group_by_process(by_engine: &[v1::Holder]) -> Vec<v1::Holder> {
+    let mut by_process: BTreeMap<(&str, &str, &[u8]), Vec<&v1::Holder>> = BTreeMap::new();
+    for holder in by_engine {
+        let process = (&*holder.client, &*holder.address, &*holder.engine_instance);
+        by_process.entry(process).or_default().push(holder);
+    }
+    let joined = by_process.into_values().map(|rows| {
+        let (feature, more_features) = name_with_most_units(&rows, |holder| &holder.feature);
+        let (tenant, more_tenants) = name_with_most_units(&rows, |holder| &holder.tenant);
+        v1::Holder {
+            feature,
+            more_features,
+            tenant,
+            more_tenants,
+            units: rows.iter().map(|holder| holder.units).fold(0, u64::saturating_add),
+            checkouts: rows.iter().map(|holder| holder.checkouts).sum(),
+            since_unix_ms: rows.iter().map(|holder| holder.since_unix_ms).min().unwrap_or(0),
+            ..rows[0].clone()
+        }
+    });
+    joined.collect()
+}
+
+/// Also returns how many other names the rows have.
+fn name_with_most_units(rows: &[&v1::Holder], name: fn(&v1::Holder) -> &String) -> (String, u64) {
+    let mut units: BTreeMap<&String, u64> = BTreeMap::new();
+    for holder in rows {
+        let sum = units.entry(name(holder)).or_default();
+        *sum = sum.saturating_add(holder.units);
+    }
+    let largest = units.iter().min_by_key(|(_, units)| Reverse(**units));
+    (largest.map_or_default(|(name, _)| (*name).clone()), units.len().saturating_sub(1) as u64)
 }
 
 fn sum_by_feature(by_client: &[v1::Holder]) -> Vec<v1::HeldFeature> {
@@ -305,5 +344,26 @@ mod tests {
         let sums = merge_responses(responses.into(), &request).tenants;
         let sums: Vec<_> = sums.iter().map(|sum| (sum.tenant.as_str(), sum.units)).collect();
         assert_eq!(sums, [("acme", 4), ("menu", 2)]);
+    }
+
+    #[test]
+    fn a_process_has_one_row_for_all_its_features_and_tenants() {
+        let rows = [(1, "cpa", "acme", 3), (1, "tts", "acme", 2), (1, "tts", "menu", 2)];
+        let rows = rows.into_iter().chain([(2, "cpa", "menu", 1)]);
+        let rows = rows.map(|(process, feature, tenant, units)| v1::Holder {
+            engine_instance: vec![process; 16].into(),
+            feature: feature.to_owned(),
+            tenant: tenant.to_owned(),
+            units,
+            since_unix_ms: units.cast_signed(),
+            ..Default::default()
+        });
+        let request =
+            v1::ListHoldersRequest { by_engine: true, join_features: true, ..Default::default() };
+        let page = build_page(rows.collect(), &request);
+        let first = &page.holders[0];
+        assert_eq!((page.count, first.units, first.since_unix_ms), (2, 7, 2));
+        assert_eq!((&*first.feature, first.more_features), ("tts", 1));
+        assert_eq!((&*first.tenant, first.more_tenants), ("acme", 1));
     }
 }

@@ -66,6 +66,8 @@ const REQUIRED_ROLES: &[(&str, Role)] = &[
     ("/leasehold.v1.Failover/DrainSite", Operator),
     ("/leasehold.v1.Failover/ResumeSite", Operator),
     ("/leasehold.v1.History/ShowHistory", Viewer),
+    ("/leasehold.v1.History/ShowCapacity", Viewer),
+    ("/leasehold.v1.History/ListFormerFeatures", Viewer),
     ("/leasehold.v1.Policies/ApplyPolicy", Admin),
     ("/leasehold.v1.Policies/ShowPolicy", Viewer),
     ("/leasehold.v1.Policies/Evict", Operator),

@@ -31,6 +31,10 @@ use tower::{Layer, Service};
 
 pub use methods::{ADMIN_SERVICES, required_role};
 
+/// An extension of a response. It gives the audit entry the name of what the request only numbers.
+#[derive(Clone)]
+pub(crate) struct AuditedName(pub(crate) String);
+
 /// The default limit of tonic for the size of a message.
 const MAX_MESSAGE_BYTES: usize = 4 << 20;
 
@@ -103,7 +107,7 @@ where
             if role.is_some() && is_dry_run(path, &message) {
                 return inner.call(Request::from_parts(parts, Body::new(Full::new(message)))).await;
             }
-            let audit_guard = access.begin_audit(path, role, &parts.extensions, &message);
+            let mut audit_guard = access.begin_audit(path, role, &parts.extensions, &message);
             // A revoked client's connection stays open for a few seconds.
             let peer = parts.extensions.get::<PeerInfo>();
             if peer.and_then(|peer| peer.certificate.as_ref()).is_some_and(|own| own.is_revoked()) {
@@ -119,6 +123,9 @@ where
             parts.extensions.insert(audit_guard.entry.clone());
             let request = Request::from_parts(parts, Body::new(Full::new(message)));
             let response = inner.call(request).await?;
+            if let Some(AuditedName(name)) = response.extensions().get() {
+                audit_guard.entry.parameters.insert("name".to_owned(), name.clone());
+            }
             // A gRPC error has no body, so its status is in the headers. A successful response has
             // no status there.
             audit_guard.finish(Status::from_header_map(response.headers()).as_ref());

@@ -8,7 +8,7 @@ mod resilience;
 
 use std::cmp::Reverse;
 
-use leasehold_display::{SiteState, format_list, format_rough_duration};
+use leasehold_display::{SiteState, format_list, format_rough_duration, is_site_fenced};
 use leasehold_health::{CheckoutFlows, ClusterOverview};
 use leasehold_pages::Tone;
 use leasehold_pages::map::{ClusterMap, Flow, MapNode, MapSet, MapSite};
@@ -68,6 +68,9 @@ fn draw_site(
         }
         SiteState::Up => (Tone::Good, state.label().to_owned()),
         SiteState::Drained => (Tone::Warn, state.label().to_owned()),
+        SiteState::Down if is_site_fenced(&overview.status, &site.name) => {
+            (Tone::Warn, "fenced".to_owned())
+        }
         SiteState::Silent | SiteState::Down => (Tone::Bad, state.label().to_owned()),
     };
     // If a live node has not reported, the sum is not known.

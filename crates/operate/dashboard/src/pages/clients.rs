@@ -58,9 +58,22 @@ pub(super) async fn blocks(
         ]),
         Block::Table(table),
         Block::Buttons(vec![Button::link("Show the processes", processes_url)]),
-        Block::command("who"),
     ]);
+    blocks.extend(who_command(context, "", &response.holders));
     Ok(blocks)
+}
+
+/// `None` if a part of a name has found the holders, because the command takes only whole names.
+pub(super) fn who_command(
+    context: &PageContext,
+    flags: &str,
+    holders: &[v1::Holder],
+) -> Option<Block> {
+    let client = context.query.text("client");
+    let is_whole = |holder: &v1::Holder| holder.client == client || holder.address == client;
+    let order = if context.query.text("order") == "oldest" { " --oldest" } else { "" };
+    let command = context.command("who", &["feature", "client", "tenant", "site"]) + flags + order;
+    (client.is_empty() || holders.iter().all(is_whole)).then(|| Block::command(command))
 }
 
 fn totals_by_client(holders: &[v1::Holder]) -> BTreeMap<&str, ClientTotals<'_>> {
@@ -80,7 +93,8 @@ fn totals_by_client(holders: &[v1::Holder]) -> BTreeMap<&str, ClientTotals<'_>> 
 fn client_row(context: &PageContext, name: &str, totals: &ClientTotals<'_>) -> [Cell; 5] {
     let mut features = Vec::from_iter(&totals.units_by_feature);
     features.sort_by_key(|(_, units)| Reverse(**units));
-    let url = context.query.url_with(&[("client", name), ("clients.page", "")]) + "#processes";
+    let fields = [("client", name), ("whole", "yes"), ("clients.page", ""), ("holders.page", "")];
+    let url = context.query.url_with(&fields) + "#processes";
     [
         if name.is_empty() { Cell::unknown() } else { Cell::from(name).with_link(url) },
         totals.units.into(),

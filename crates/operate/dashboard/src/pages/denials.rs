@@ -78,23 +78,16 @@ async fn explain_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
         })
     });
     // `#` marks a numeric column. Frozen units belonged to a failed node, and are not free yet.
-    let headers = ["Site", "Set", "#Entitled", "#In use", "#Free", "#Frozen", "Serves the engine"];
+    let headers =
+        ["Site", "Set", "~#Entitled", "~#In use", "#Free", "~#Frozen", "Serves the engine"];
     let sets =
         Table::new("sets", &headers, rows).with_empty_text("No license set has this feature.");
     let mut blocks = Vec::from_iter(context.silent_nodes_notice(&response.silent_nodes));
     blocks.push(Block::Concerns(response.sites.iter().map(site_verdict).collect()));
     let about_tenant = response.sites.iter().find_map(describe_dry_run_tenant);
     blocks.extend(about_tenant.map(|text| Block::text(to_sentence(&text))));
-    let tenant_flag = match context.query.text("tenant") {
-        "" => String::new(),
-        tenant => format!(" --tenant {tenant}"),
-    };
-    blocks.extend([
-        Block::Table(sets.apply_query(&context.query)),
-        // Users copy this command into a shell. It needs no quoting, because the API has validated
-        // the names.
-        Block::command(format!("explain {}{tenant_flag}", text("feature"))),
-    ]);
+    let command = context.command("explain", &["feature", "units", "site", "client", "tenant"]);
+    blocks.extend([Block::Table(sets.apply_query(&context.query)), Block::command(command)]);
     Ok(blocks)
 }
 
@@ -145,15 +138,16 @@ async fn list_sections(context: &PageContext) -> Result<Vec<Section>, Status> {
         response.lost_calls.iter().rev().partition(|call| is_lost_call(call));
     let rows = response.denials.iter().rev().map(|denied| denial_row(context, denied));
     let headers =
-        ["Time", "Client", "~Address", "~Wanted", "Reason", "~#In use then", "~Node", "The caller"];
+        ["Time", "Client", "~Address", "Wanted", "Reason", "~#In use then", "~Node", "The caller"];
     let tenants = response.denials.iter().rev().map(|denied| &denied.tenant);
     let denials = with_tenant_column(Table::new("denials", &headers, rows), 2, tenants)
         .with_empty_text("The nodes know of no such denial since they started.")
         .apply_query(&context.query);
+    let command = Block::command(context.command("denials", &["feature", "tenant"]));
     let mut sections = vec![
         Section::new("Totals of the lists below", totals),
         Section::new("Lost calls", [calls_table(context, "calls", &lost, Tone::Bad)]),
-        Section::new("Last denials", [Block::Table(denials), Block::command("denials")]),
+        Section::new("Last denials", [Block::Table(denials), command]),
     ];
     if !ended.is_empty() {
         let note = "A checkout is abandoned if it expires at a healthy node, as after the crash of its engine.";

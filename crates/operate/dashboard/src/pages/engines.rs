@@ -29,7 +29,8 @@ pub(super) async fn page(context: &PageContext) -> Page {
         feature: text("feature").to_owned(),
         site: text("site").to_owned(),
         tenant: text("tenant").to_owned(),
-        match_part: true,
+        // The link in a client's row names it whole, so `ivr` does not also select `ivr-2`.
+        match_part: text("whole").is_empty(),
         sort_by_name: text("order").is_empty(),
         oldest_first: !matches!(text("order"), "" | "units"),
         ..v1::ListHoldersRequest::default()
@@ -45,8 +46,9 @@ pub(super) async fn page(context: &PageContext) -> Page {
     let choices = ["client", "feature", "holders.page", "order", "processes", "site", "tenant"];
     if choices.iter().any(|name| !text(name).is_empty()) {
         let processes = fetch_holders(context, request).await;
-        let blocks = processes.map(|(_, blocks)| {
-            blocks.into_iter().chain([Block::command("who --by engine")]).collect()
+        let blocks = processes.map(|(response, blocks)| {
+            let command = clients::who_command(context, " --by engine", &response.holders);
+            blocks.into_iter().chain(command).collect()
         });
         sections.push(result_section("Processes", blocks));
     }
@@ -58,7 +60,7 @@ pub(super) async fn page(context: &PageContext) -> Page {
 }
 
 /// Fetches the page of holders that the URL asks for, and returns the response and its table with
-/// footnotes. A holder is one engine process with its units of one feature at one node.
+/// footnotes. A holder is one engine process with its units at one node.
 pub(super) async fn fetch_holders(
     context: &PageContext,
     request: v1::ListHoldersRequest,
@@ -71,8 +73,15 @@ pub(super) async fn fetch_holders(
     // of a single feature shows them, so omit them unless the request names a feature.
     let without_sums = request.feature.is_empty();
     let by_tenant = context.overview.status.has_policy;
-    let request =
-        v1::ListHoldersRequest { skip, limit, without_sums, by_engine: true, by_tenant, ..request };
+    let request = v1::ListHoldersRequest {
+        skip,
+        limit,
+        without_sums,
+        by_engine: true,
+        join_features: true,
+        by_tenant,
+        ..request
+    };
     let response = context.api.engines().list_holders(request).await?.into_inner();
     let rows = response.holders.iter().map(|holder| {
         [
@@ -80,11 +89,12 @@ pub(super) async fn fetch_holders(
             or_dash(&holder.address),
             or_dash(&holder.sdk_version),
             or_dash(&format_engine_instance(&holder.engine_instance)),
-            feature_cell(&holder.feature),
+            with_more(feature_cell(&holder.feature), holder.more_features),
             (&holder.site).into(),
             context.node_cell(holder.node_id),
             holder.units.into(),
-            holder.checkouts.into(),
+            // A checkout of several features would count more than once.
+            (holder.more_features == 0).then_some(holder.checkouts).into(),
             (holder.since_unix_ms > 0)
                 .then(|| format_rough_duration(ms_since(holder.since_unix_ms)))
                 .into(),
@@ -106,9 +116,16 @@ pub(super) async fn fetch_holders(
     let total_rows = usize::try_from(response.count).unwrap_or(usize::MAX);
     let table =
         Table::new("holders", &headers, rows).with_empty_text("No such client holds a license.");
-    let table = with_tenant_column(table, 1, response.holders.iter().map(|holder| &holder.tenant));
+    let mut table = with_tenant_column(table, 1, response.holders.iter().map(|it| &it.tenant));
+    for (row, holder) in table.rows.iter_mut().zip(&response.holders) {
+        row[1] = with_more(std::mem::take(&mut row[1]), holder.more_tenants);
+    }
     let blocks = vec![Block::Table(table.with_pagination(&context.query, page, total_rows))];
     Ok((response, blocks))
+}
+
+fn with_more(cell: Cell, more: u64) -> Cell {
+    if more == 0 { cell } else { cell.with_detail(format!("and {more} more")) }
 }
 
 fn rejections_table(context: &PageContext) -> Block {

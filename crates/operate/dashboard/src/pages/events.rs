@@ -8,7 +8,7 @@ use leasehold_pages::{Block, Cell, Page, Table, Tone};
 use leasehold_wire::v1::{self, AuditResult};
 use tonic::Status;
 
-use super::{JUST_FETCHED_TEXT, PageContext, or_dash};
+use super::{JUST_FETCHED_TEXT, PageContext};
 use crate::view::result_section;
 
 /// Each node returns up to this many entries, so a higher limit is expensive in a large cluster.
@@ -35,9 +35,9 @@ pub(super) fn events_table<'a>(
             (by, "") => what.with_detail(format!("by {by}")),
             (by, reason) => what.with_detail(format!("by {by}: {reason}")),
         };
-        [context.time_cell(event.unix_ms), what, Cell::prose(format!("`{}`", event.kind))]
+        [context.time_cell(event.unix_ms), what]
     });
-    let table = Table::new("events", &["Time", "What happened", "~Kind"], rows);
+    let table = Table::new("events", &["Time", "What happened"], rows);
     Block::Table(table.apply_query(&context.query))
 }
 
@@ -83,21 +83,20 @@ async fn audit_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
         let user = audit_user_label(entry);
         let host = entry.address.rsplit_once(':').map_or("", |(host, _)| host);
         let node = context.overview.node_name(entry.node_id);
-        let target = entry.parameters.get("node_id").and_then(|id| id.parse().ok());
-        let action = Cell::from(describe_audit_action(entry));
+        let action = context.sentence(&describe_audit_action(entry));
+        let mut action = Cell::from(action.trim_end_matches('.'));
+        if !entry.reason.is_empty() {
+            action = action.with_detail(format!("Reason: {}", entry.reason));
+        }
         let tone = if entry.result() == AuditResult::Done { Tone::Good } else { Tone::Warn };
         [
             context.time_cell(entry.unix_ms),
             Cell::from(user).with_detail(format!("from {host} at {node}")),
-            match target.and_then(|id| context.overview.node(id)) {
-                Some(target) => action.with_detail(&target.name),
-                None => action,
-            },
-            or_dash(&entry.reason),
+            action,
             Cell::prose(describe_audit_result(entry)).with_tone(tone),
         ]
     });
-    let headers = ["Time", "Who", "Action", "~Reason", "Result"];
+    let headers = ["Time", "Who", "Action", "Result"];
     let table = Table::new("entries", &headers, rows).apply_query(&context.query);
     let blocks = [Block::Table(table), Block::command("audit --limit 1000")];
     Ok(context.silent_nodes_notice(&response.silent_nodes).into_iter().chain(blocks).collect())

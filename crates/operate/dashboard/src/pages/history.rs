@@ -26,6 +26,8 @@ pub(super) const FEW_FEATURES: usize = 12;
 const HOURLY_BLOCKS: usize = 48;
 /// With more than [`FEW_FEATURES`], a page reads this many blocks: five features' whole history.
 const MAX_BLOCKS_PER_PAGE: usize = 5 * (400 + HOURLY_BLOCKS);
+/// The API's limit.
+const MAX_FEATURES_PER_REQUEST: usize = 1_000;
 /// With more steps, they would be too narrow to point at.
 const MAX_CHART_STEPS: i64 = 240;
 const CLOCK_STEPS: [(HistoryStep, i64); 3] =
@@ -80,6 +82,17 @@ impl Period {
             }
         }
         request
+    }
+
+    /// The options that select this period in a command, each after a space.
+    pub(super) fn flags(self) -> String {
+        let from = format_instant(self.bounds_s().0);
+        match self {
+            Self::Last(_) => format!(" --from {from}"),
+            Self::Between { until_s, .. } => {
+                format!(" --from {from} --until {}", format_instant(until_s))
+            }
+        }
     }
 
     pub(super) fn bounds_s(self) -> (i64, i64) {
@@ -309,6 +322,26 @@ impl FeatureHistory {
             outages: &self.outages,
         }
     }
+}
+
+/// The features that are licensed today, and then the former ones that were bought or used in `period`.
+pub(super) async fn features_of_period(
+    context: &PageContext,
+    period: Period,
+) -> Result<Vec<String>, Status> {
+    let request = v1::ListFormerFeaturesRequest {};
+    let former = context.api.history().list_former_features(request).await?.into_inner().features;
+    let mut names = Vec::from_iter(context.overview.features.keys().cloned());
+    for former in former.chunks(MAX_FEATURES_PER_REQUEST) {
+        let mut request = period.request(former);
+        request.set_detail(HistoryDetail::Capacity);
+        let totals = FeatureHistory::fetch(context, request).await?.rows.into_values().flatten();
+        let had_units = |row: &v1::HistoryRow| {
+            row.used.is_some_and(|used| used.peak > 0) || row.bought.is_some_and(|it| it.most > 0)
+        };
+        names.extend(totals.filter(had_units).map(|row| row.feature));
+    }
+    Ok(names)
 }
 
 pub(super) fn is_recorded(row: &v1::HistoryRow) -> bool {

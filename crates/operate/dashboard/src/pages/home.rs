@@ -27,7 +27,7 @@ const LAST_HOUR: Period = Period::Last(3_600);
 pub(super) async fn page(context: &PageContext) -> Page {
     let overview = &context.overview;
     let mut sections = vec![key_figures(overview)];
-    if !overview.status.sites.is_empty() {
+    if !overview.status.sites.is_empty() && !overview.is_removed() {
         sections.push(Section::new("Cluster", [Block::Map(map::draw(overview))]));
     }
     sections.extend([
@@ -113,7 +113,7 @@ fn free_license_blocks(context: &PageContext) -> Vec<Block> {
         [feature_cell(name), units.entitled.into(), units.in_use.into(), features::free_cell(units)]
     });
     let table =
-        Table::new("features", &["Tightest features", "#Entitled", "#In use", "#Free"], rows);
+        Table::new("features", &["Tightest features", "~#Entitled", "#In use", "#Free"], rows);
     let mut blocks = vec![Block::Table(table.with_empty_text("No entitlement is installed."))];
     if features.len() > MAX_FEATURES_SHOWN {
         blocks.push(Block::Buttons(vec![Button::link(

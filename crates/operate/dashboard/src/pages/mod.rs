@@ -13,7 +13,7 @@ mod events;
 mod features;
 mod history;
 mod home;
-mod nodes;
+pub(crate) mod nodes;
 pub(crate) mod people;
 mod report;
 mod sets;
@@ -26,7 +26,7 @@ mod vendor;
 use std::sync::Arc;
 
 pub(crate) use capacity::csv as capacity_csv;
-use leasehold_display::{format_list, to_sentence};
+use leasehold_display::{format_list, quote_for_shell, to_sentence};
 use leasehold_health::ClusterOverview;
 use leasehold_pages::{
     Block, Button, Cell, Form, FormField, Icon, Input, MenuGroup, Page, PageQuery, Tone, build_url,
@@ -185,6 +185,15 @@ impl PageContext {
         Block::Form(Form { action, fields, submit, ..Form::default() })
     }
 
+    /// A command that asks what the page's query asks. `fields` have the names of its options.
+    fn command(&self, name: &str, fields: &[&str]) -> String {
+        command_for_query(name, fields, &self.query)
+    }
+
+    fn drain_of(&self, site: &str) -> Option<&v1::SiteDrain> {
+        self.overview.failover.sites.iter().find(|record| record.name == site)?.drain.as_ref()
+    }
+
     /// The event log, the newest event first.
     async fn fetch_events(&self) -> Result<Vec<v1::Event>, Status> {
         // `since: 0` asks for all events that the cluster keeps.
@@ -229,4 +238,30 @@ fn feature_cell(name: &str) -> Cell {
 /// A text, or a dash if it is empty.
 fn or_dash(text: &str) -> Cell {
     Some(text).filter(|text| !text.is_empty()).into()
+}
+
+/// The feature is each command's argument. Empty fields are left out.
+fn command_for_query(name: &str, fields: &[&str], query: &PageQuery) -> String {
+    let words = fields.iter().filter(|field| !query.text(field).is_empty()).map(|field| {
+        let value = query.text(field);
+        let word = quote_for_shell(value);
+        match *field {
+            "feature" => format!(" {word}"),
+            _ if value.starts_with('-') => format!(" --{field}={word}"),
+            _ => format!(" --{field} {word}"),
+        }
+    });
+    std::iter::once(name.to_owned()).chain(words).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_asks_the_same_question_as_its_page() {
+        let query = PageQuery::parse("/", b"feature=cpa&units=5&site=&client=-a+b&other=1");
+        let command = command_for_query("explain", &["feature", "units", "site", "client"], &query);
+        assert_eq!(command, "explain cpa --units 5 --client='-a b'");
+    }
 }

@@ -5,7 +5,10 @@
 //! ends, its units are *frozen* until clients must have stopped using them. An operator can *fence*
 //! a node, which ends its lease, or *drain* a site, which stops new grants there.
 
-use leasehold_display::{SiteState, format_us_as_ms, lease_state_name, node_role_label};
+use leasehold_display::{
+    SiteState, describe_drain, format_list, format_us_as_ms, is_site_fenced, lease_state_name,
+    node_role_label,
+};
 use leasehold_health::{SLOW_SYNC_US, node_concerns};
 use leasehold_pages::{Block, Cell, Page, Section, Table, Tone};
 use leasehold_wire::v1::{self, LeaseState};
@@ -54,6 +57,9 @@ pub(super) fn list_page(context: &PageContext) -> Page {
 
 fn sites_table(context: &PageContext) -> Block {
     let rows = context.overview.status.sites.iter().map(|site| {
+        let nodes = context.overview.nodes().filter(|node| node.site == site.name);
+        let running_fenced = nodes.filter(|node| is_running_fenced(node)).count() as u64;
+        let nodes_up = u64::from(site.live_nodes) + running_fenced;
         let name = site.name.clone();
         let action = if site.drained {
             OperatorAction::Resume { site: name }
@@ -63,10 +69,7 @@ fn sites_table(context: &PageContext) -> Block {
         [
             (&site.name).into(),
             site_state_cell(context, site),
-            Cell::with_sort_key(
-                format!("{} of {}", site.live_nodes, site.nodes),
-                site.live_nodes.into(),
-            ),
+            Cell::with_sort_key(format!("{nodes_up} of {}", site.nodes), nodes_up),
             (site.live_nodes > 0).then_some(site.checkouts).into(),
             Cell::buttons([context.action_button(&action)]),
         ]
@@ -81,12 +84,19 @@ fn site_state_cell(context: &PageContext, site: &v1::SiteStatus) -> Cell {
         return Cell::pill("not known", Tone::Warn);
     }
     let state = SiteState::from_status(site);
+    if state == SiteState::Down && is_site_fenced(&context.overview.status, &site.name) {
+        return Cell::pill("fenced", Tone::Warn);
+    }
     let tone = match state {
         SiteState::Up => Tone::Good,
         SiteState::Drained => Tone::Warn,
         SiteState::Silent | SiteState::Down => Tone::Bad,
     };
-    Cell::pill(state.label(), tone)
+    let cell = Cell::pill(state.label(), tone);
+    match context.drain_of(&site.name) {
+        Some(drain) => cell.with_detail(describe_drain(drain)),
+        None => cell,
+    }
 }
 
 /// Returns `None` if the URL names no known node.
@@ -108,7 +118,7 @@ pub(super) async fn detail_page(context: &PageContext) -> Option<Page> {
     ]);
     let protocol = Block::Facts(vec![
         ("Role", role_cell(node)),
-        ("Lease", lease_state_name(node.lease()).into()),
+        ("Lease", lease_state_name(node.lease()).replace("alone", "isolated").into()),
         ("Units held", node.units_lent.into()),
         ("Log entries behind", node.entries_behind.filter(|_| node.is_up).into()),
     ]);
@@ -134,6 +144,18 @@ pub(super) async fn detail_page(context: &PageContext) -> Option<Page> {
         result_section("Events", events),
     ];
     Some(Page::new(format!("Node {}", node.name), sections))
+}
+
+/// The last page of a node that was removed through its own dashboard.
+pub(crate) fn removed_page(context: &PageContext) -> Page {
+    let own = context.overview.status.answering_node;
+    let others = context.overview.nodes().filter(|node| node.node_id != own);
+    let text = format!(
+        "Node {} was removed, and its dashboard ends with it. Open the dashboard of a member: {}.",
+        context.overview.node_name(own),
+        format_list(others.map(|node| &node.name))
+    );
+    Page::new("Node removed", [Section::new("Done", [Block::notice(Tone::Good, text)])])
 }
 
 /// What can be done with a node in its present state.
@@ -169,7 +191,15 @@ fn state_cell(context: &PageContext, node: &v1::NodeStatus) -> Cell {
     Cell::pill(state, tone)
 }
 
+/// Such a node sends no heartbeats, but has just answered a probe.
+fn is_running_fenced(node: &v1::NodeStatus) -> bool {
+    node.lease() == LeaseState::Fenced && node.is_up
+}
+
 fn heartbeat_cell(node: &v1::NodeStatus) -> Cell {
+    if is_running_fenced(node) {
+        return Cell::with_sort_key("now".to_owned(), 0);
+    }
     node.last_beat_ms_ago.map(time_ago_cell).into()
 }
 

@@ -5,10 +5,9 @@
 //! activation until the set is on standby again is an *episode*. At its end the set is *draining*:
 //! it grants nothing new, but phone calls still use some of its units.
 
-use leasehold_display::describe_burst_limit;
 use leasehold_display::{
-    UNLIMITED_AUTONOMY_MS, format_duration, format_list, format_rough_duration, outside_term_name,
-    set_kind_label, set_state_label,
+    UNLIMITED_AUTONOMY_MS, describe_burst_limit, describe_drain, format_duration, format_list,
+    format_rough_duration, is_site_fenced, outside_term_name, set_kind_label, set_state_label,
 };
 use leasehold_pages::{Block, Cell, FormField, Input, Page, Section, Table, Tone};
 use leasehold_wire::v1::{self, SetKind, SetState};
@@ -55,13 +54,13 @@ fn backup_sets_table(context: &PageContext) -> Block {
             (&set.name).into(),
             state_cell(SetKind::Backup, set.state()),
             format_list(&set.covers).into(),
-            explain_state(set).into(),
+            explain_state(context, set).into(),
             Cell::buttons([context.action_button(&action)]),
         ]
     });
     let table = Table::new(
         "backups",
-        &["Set", "State", "Covers", "Why, and what comes next", "Change"],
+        &["Set", "State", "~Covers", "Why, and what comes next", "Change"],
         rows,
     );
     Block::Table(
@@ -70,11 +69,12 @@ fn backup_sets_table(context: &PageContext) -> Block {
 }
 
 /// Why a backup set is in its present state, or what would activate it.
-fn explain_state(set: &v1::BackupSet) -> String {
+fn explain_state(context: &PageContext, set: &v1::BackupSet) -> String {
     // `set.word` is the operator's override: who last changed the set's state, and why.
     let describe_cause = |cause: &v1::Cause| match (&*cause.site, &set.word) {
         ("", _) if cause.isolated_node != 0 => {
-            format!("node {} has activated it without a leader", cause.isolated_node)
+            let node = context.overview.node_name(cause.isolated_node);
+            format!("{node} has activated it without a leader")
         }
         // Any other cause without a site is an operator's override.
         ("", operator_override) => {
@@ -85,6 +85,12 @@ fn explain_state(set: &v1::BackupSet) -> String {
             let ends =
                 cause.ends_in_ms.map(|ms| format!(", for {} more", format_rough_duration(ms)));
             format!("activated{by}{}", ends.unwrap_or_default())
+        }
+        (site, _) if let Some(drain) = context.drain_of(site) => {
+            format!("site {site} is {}", describe_drain(drain))
+        }
+        (site, _) if is_site_fenced(&context.overview.status, site) => {
+            format!("the nodes of site {site} are fenced")
         }
         (site, _) => format!("site {site} has an outage"),
     };

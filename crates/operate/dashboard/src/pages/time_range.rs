@@ -84,9 +84,9 @@ pub(super) fn time_fields(query: &PageQuery, zone: &TimeZone) -> [FormField; 2] 
     })
 }
 
-/// The page of the same tenant and feature, for another time.
+/// The page of the same tenant, view and feature, for another time.
 fn url_for_time(query: &PageQuery, time_fields: &[(&str, &str)]) -> String {
-    let subject = ["name", "feature"].map(|field| (field, query.text(field)));
+    let subject = ["name", "show", "feature"].map(|field| (field, query.text(field)));
     build_url(&query.path, &[&subject[..], time_fields].concat())
 }
 

@@ -17,7 +17,9 @@ use leasehold_pages::{Block, Button, Cell, Form, Page, Section, Table, build_url
 use leasehold_wire::v1::{self, HistoryStep};
 use tonic::Status;
 
-use super::history::{DAY_S, FEW_FEATURES, FeatureHistory, Period, format_instant, known_percent};
+use super::history::{
+    DAY_S, FEW_FEATURES, FeatureHistory, Period, features_of_period, known_percent,
+};
 use super::{JUST_FETCHED_TEXT, PageContext, feature_cell, time_range};
 use crate::view::chart::{average_tenths, format_in};
 use crate::view::{calls_cell, result_section, seconds_cell};
@@ -87,9 +89,12 @@ async fn all_features_usage(context: &PageContext, period: Period) -> Result<Vec
     let [range, from, until] =
         ["range", "from", "until"].map(|name| (name, context.query.text(name)));
     let link = |name: &str| {
-        Cell::from(name).with_link(build_url("/usage", &[("feature", name), range, from, until]))
+        let url = build_url("/usage", &[("feature", name), range, from, until]);
+        let cell = Cell::from(name).with_link(url);
+        let is_licensed = context.overview.features.contains_key(name);
+        if is_licensed { cell } else { cell.with_detail("not licensed today") }
     };
-    let names = Vec::from_iter(context.overview.features.keys());
+    let names = features_of_period(context, period).await?;
     let table = Table::without_rows("features", &["Feature"]);
     let table = table.with_page_size(period.max_features(names.len()));
     let mut table = table.fill_page(&names, |name| [link(name)], &context.query);
@@ -110,7 +115,7 @@ async fn all_features_usage(context: &PageContext, period: Period) -> Result<Vec
     }
     let mut blocks = vec![Block::Table(table)];
     blocks.push(history_command("", period));
-    if is_long(period) && context.overview.features.len() > FEW_FEATURES {
+    if is_long(period) && names.len() > FEW_FEATURES {
         blocks.push(Block::Buttons(time_range::move_buttons(&context.query, period)));
         blocks.extend(sums.outages_table(context));
         let section = Section::new(time_range::heading(Some(period)), blocks);
@@ -182,12 +187,7 @@ async fn site_blocks(
 }
 
 fn history_command(arguments: &str, period: Period) -> Block {
-    let from = format_instant(period.bounds_s().0);
-    let until = match period {
-        Period::Last(_) => String::new(),
-        Period::Between { until_s, .. } => format!(" --until {}", format_instant(until_s)),
-    };
-    Block::command(format!("history{arguments} --from {from}{until} --csv --all-columns"))
+    Block::command(format!("history{arguments}{} --csv --all-columns", period.flags()))
 }
 
 fn minute_cell(zone: &TimeZone, unix_s: i64) -> Cell {

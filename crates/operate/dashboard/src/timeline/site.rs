@@ -17,8 +17,8 @@ pub(super) fn steps(overview: &ClusterOverview, site: &str, events: &[v1::Event]
         .nodes()
         .filter(|node| node.site == site && node.lease() != LeaseState::Live)
         .collect();
-    let first_silent =
-        failed.iter().filter_map(|node| Some((node.last_beat_ms_ago?, &node.name))).max();
+    let silent = failed.iter().filter(|node| !(node.lease() == LeaseState::Fenced && node.is_up));
+    let first_silent = silent.filter_map(|node| Some((node.last_beat_ms_ago?, &node.name))).max();
     let silent_since_ms = first_silent.map(|(ago_ms, _)| overview.unix_ms_before(ago_ms));
     let first_number = first_event_number(overview, site, &failed, events);
     // An election and the start of a backup set precede the first event about the node that has failed.

@@ -40,12 +40,15 @@ pub(crate) fn node_state(
     overview: &ClusterOverview,
     node: &v1::NodeStatus,
 ) -> (Tone, &'static str) {
+    if overview.is_removed() && node.node_id != overview.status.answering_node {
+        return (Tone::Plain, "not known");
+    }
     let state = node_state_label(node, overview.leaderless.as_ref());
     let tone = match state {
         // Without a leader, a node that is up may still grant nothing.
         "up" if overview.leaderless.is_some() => Tone::Plain,
         "up" => Tone::Good,
-        "down" | "down or isolated" => Tone::Bad,
+        "down" | "down or isolated" | "unreachable" => Tone::Bad,
         "removed" | "not known" => Tone::Plain,
         _ => Tone::Warn,
     };

@@ -13,7 +13,7 @@ pub(crate) use callers::harm_sentence;
 pub use callers::{harm_subject, outage_concerns};
 use features::feature_concerns;
 use leader::no_leader_concern;
-use leasehold_display::{format_rough_duration, to_sentence};
+use leasehold_display::{format_list, format_minutes, format_rough_duration, to_sentence};
 use leasehold_wire::v1::{self, WarningKind, WarningSeverity};
 use nodes::process_concerns;
 pub use nodes::{SLOW_SYNC_US, node_concerns, rejection_advice};
@@ -42,6 +42,11 @@ pub(crate) fn collect_all(overview: &ClusterOverview) -> Vec<(Subject, Concern)>
         let concern =
             Concern::new("no_cluster", Grade::Bad, "This node belongs to no cluster.", advice);
         return vec![(Subject::Other, concern)];
+    }
+    if overview.is_removed() {
+        let what = "This node was removed from the cluster, so it knows nothing about the others.";
+        let advice = format!("Ask a member: {}.", format_list(overview.nodes().map(|it| &it.name)));
+        return vec![(Subject::Other, Concern::new("removed", Grade::Warn, what, advice))];
     }
     let by_itself = |concern| (Subject::Other, concern);
     // Current harm to callers comes first, unless a failed site or a missing leader may explain it.
@@ -113,7 +118,15 @@ fn status_warning_concern(overview: &ClusterOverview, warning: &v1::StatusWarnin
     let text = overview.name_nodes(&warning.text);
     let ends_soon = grade == Grade::Warn
         && matches!(warning.kind(), WarningKind::Contract | WarningKind::Maintenance);
+    let site = overview.failover.sites.iter().find(|site| site.name == warning.site);
+    let drain = site.and_then(|site| site.drain.as_ref());
+    let drain_end = drain.filter(|_| warning.kind() == WarningKind::SiteDrained).map(|drain| {
+        drain.ends_in_ms.map_or("The drain lasts until you resume the site".to_owned(), |ms| {
+            format!("The drain ends by itself in {}", format_minutes(ms))
+        })
+    });
     let (what, advice) = match text.rsplit_once(". ") {
+        _ if let Some(drain_end) = &drain_end => (text.as_str(), drain_end.as_str()),
         _ if ends_soon => (text.as_str(), "Order a renewal from the vendor before that day"),
         // After its colon, this warning counts voters and the quorum.
         Some((what, advice)) if warning.kind() == WarningKind::NoFaultTolerance => {
@@ -227,5 +240,14 @@ pub(crate) mod tests {
             let concern = status_warning_concern(&overview, &warning);
             assert_eq!((concern.steps, concern.grade), (vec![step], expected));
         }
+    }
+
+    #[test]
+    fn a_removed_node_blames_no_other_node() {
+        let mut overview = overview(&[LeaseState::Removed, LeaseState::Live]);
+        overview.status.set_standing(v1::Standing::Member);
+        overview.leaderless = Some(v1::Leaderless::default());
+        let advice: Vec<_> = collect_all(&overview).into_iter().map(|(_, it)| it.advice).collect();
+        assert_eq!(advice, ["Ask a member: n2."]);
     }
 }

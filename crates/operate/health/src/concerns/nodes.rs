@@ -51,7 +51,8 @@ pub(super) fn process_concerns(node: &v1::NodeStatus) -> Vec<Concern> {
 fn stranded_concern(node: &v1::NodeStatus) -> Concern {
     let units = format_count(node.units_unlimited, "unit");
     let (state, repair, step) = if node.lease() == LeaseState::Fenced {
-        ("fenced", "Start and unfence it", NextStep::Unfence { node: node.node_id })
+        let repair = if node.is_up { "Unfence it" } else { "Start and unfence it" };
+        ("fenced", repair, NextStep::Unfence { node: node.node_id })
     } else {
         ("down or isolated", "Start it, or repair the network", NextStep::RunDiagnostics)
     };
@@ -99,7 +100,10 @@ pub(super) fn lease_concern(overview: &ClusterOverview, node: &v1::NodeStatus) -
             Some(NextStep::FencePoweredOff { node: id }),
         ),
         LeaseState::Fenced => (
-            format!("Node {name} is fenced, and grants nothing.{frozen_text}"),
+            format!(
+                "Node {name} is fenced, and grants nothing.{}{frozen_text}",
+                if node.is_up { " It runs." } else { "" }
+            ),
             "Unfence it when it is repaired.",
             Some(NextStep::Unfence { node: id }),
         ),

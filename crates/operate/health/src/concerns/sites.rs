@@ -1,6 +1,6 @@
 //! The concerns about a site that is down, and about its nodes.
 
-use leasehold_display::{format_list, format_rough_duration};
+use leasehold_display::{format_list, format_rough_duration, is_site_fenced};
 use leasehold_wire::v1::{self, LeaseState};
 
 use super::nodes::{SILENT_NODE_ADVICE, lease_concern};
@@ -84,7 +84,8 @@ fn site_down_concern(overview: &ClusterOverview, site: &v1::SiteRecord) -> Optio
     let outage = site.outage.as_ref()?;
     let mut advice =
         format!("Its engines use other sites. {}", site_repair_advice(overview, &site.name));
-    let mut steps = vec![NextStep::RunDiagnostics];
+    let is_fenced = is_site_fenced(&overview.status, &site.name);
+    let mut steps = Vec::from_iter((!is_fenced).then_some(NextStep::RunDiagnostics));
     for set in mentioned_backup_sets(overview, &site.name) {
         let name = &set.name;
         // `next` is the pending automatic activation of the set, if there is one.
@@ -106,7 +107,8 @@ fn site_down_concern(overview: &ClusterOverview, site: &v1::SiteRecord) -> Optio
     let nodes = overview.nodes().filter(|node| node.site == site.name);
     let silent_ms = nodes.filter_map(|node| node.last_beat_ms_ago).min().unwrap_or(0);
     let down_for = format_rough_duration(outage.for_ms.max(silent_ms));
-    let what = format!("Site {} has been down for {down_for}.", site.name);
+    let state = if is_fenced { "runs, but has granted nothing" } else { "has been down" };
+    let what = format!("Site {} {state} for {down_for}.", site.name);
     Some(Concern::new("site_down", Grade::Bad, what, advice).with_steps(steps))
 }
 

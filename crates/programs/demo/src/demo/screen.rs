@@ -207,7 +207,7 @@ fn sites_table(frame: &Frame<'_>) -> Vec<Column> {
         ("STATE", column(|row| row.role.to_string())),
         ("#SITE'S CALLS", column(|row| row.calls.to_string())),
         ("#SERVED HERE", column(|row| or_dash(row.checkouts))),
-        ("~#UNITS LENT", column(|row| row.lent.to_string())),
+        ("~#UNITS HELD", column(|row| row.lent.to_string())),
         ("~#IN USE", column(|row| or_dash(row.in_use))),
         ("~#FROZEN", column(|row| row.frozen.to_string())),
     ]
@@ -266,7 +266,7 @@ fn pools_table(frame: &Frame<'_>) -> Vec<Column> {
         ("#ENTITLED", counts(frame.entitled)),
         ("#IN USE", counts(frame.in_use)),
         ("#BACKUP", ledger(|totals| totals.backup_in_use.to_string())),
-        ("~#LENT", ledger(|totals| totals.allocated.to_string())),
+        ("~#HELD", ledger(|totals| totals.allocated.to_string())),
         ("~#RESERVE", ledger(|totals| totals.reserve.to_string())),
         ("#FROZEN", ledger(|totals| totals.frozen.to_string())),
         ("#DENIED", counts(frame.denied_by_feature)),

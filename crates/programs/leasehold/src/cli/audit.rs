@@ -124,7 +124,7 @@ impl AuditRow {
             super::members::node_name(self.node),
             self.user_text.clone() + &role,
             host.to_owned(),
-            self.action_text.clone() + &reason,
+            super::members::with_names(&self.action_text) + &reason,
             self.result_text.clone(),
         ]
     }

@@ -493,7 +493,7 @@ fn status_text(status: &VendorStatus) -> String {
     };
     let contract_ends = status.contract_ends.as_deref().unwrap_or("-");
     let mut text = format!(
-        "enrolment      {enrolment}\nendpoints      {endpoints}\ncontact by     {contact_by}\ncontract ends  {contract_ends}\n"
+        "enrollment     {enrolment}\nendpoints      {endpoints}\ncontact by     {contact_by}\ncontract ends  {contract_ends}\n"
     );
     if let Some(last) = &status.last {
         let at = last.at.as_deref().unwrap_or("-");

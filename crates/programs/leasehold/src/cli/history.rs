@@ -11,8 +11,9 @@ use jiff::tz::TimeZone;
 use jiff::{Timestamp, ZonedDateTime};
 use leasehold_display::{
     INEXACT_COUNT_NOTE, describe_outage, format_call_count, format_distinct_minute,
-    format_duration, format_local_minute, format_local_time, format_seconds, format_tenths,
-    history_lost_calls, history_went_without, known_call_count, new_table, render_table,
+    format_duration, format_list, format_local_minute, format_local_time, format_seconds,
+    format_tenths, history_lost_calls, history_went_without, known_call_count, new_table,
+    render_table,
 };
 use leasehold_types::spreadsheet::{LINE_FEED, csv_line, text_cell};
 use leasehold_wire::v1;
@@ -134,7 +135,7 @@ pub(super) async fn run(options: &HistoryOptions, output: Output) -> Result<(), 
     let HistoryOptions { feature, by, sites, csv, connection, .. } = options;
     let target = connection.target().await?;
     let now = timespan::fetch_node_time(&target).await?;
-    let range = HistoryRange::resolve(options, &now)?;
+    let (from, until) = HistoryRange::resolve(options, &now)?.to_wire();
     let step = match by {
         HistoryGrouping::Period => v1::HistoryStep::Unspecified,
         HistoryGrouping::Month => v1::HistoryStep::Month,
@@ -145,8 +146,8 @@ pub(super) async fn run(options: &HistoryOptions, output: Output) -> Result<(), 
     };
     let request = v1::ShowHistoryRequest {
         feature: feature.clone().unwrap_or_default(),
-        from: range.from.to_string(),
-        until: range.until.map(|until| until.to_string()).unwrap_or_default(),
+        from,
+        until,
         step: step.into(),
         by_site: *sites,
         ..v1::ShowHistoryRequest::default()
@@ -163,13 +164,8 @@ pub(super) async fn run(options: &HistoryOptions, output: Output) -> Result<(), 
         if let Some(gaps) = history.gaps_warning() {
             print_notice(Code::Incomplete, &gaps);
         }
-        let is_inexact =
-            |row: &HistoryOutputRow| row.went_without.is_some() && !row.went_without_exact;
-        if !options.all_columns && history.rows.iter().any(is_inexact) {
-            print_notice(
-                Code::Incomplete,
-                "went_without is not exact in some rows: --all-columns shows which",
-            );
+        if let Some(inexact) = history.inexact_rows_warning().filter(|_| !options.all_columns) {
+            print_notice(Code::Incomplete, &inexact);
         }
         return write_stdout(&history.csv(options.all_columns));
     }
@@ -178,7 +174,7 @@ pub(super) async fn run(options: &HistoryOptions, output: Output) -> Result<(), 
 
 /// The time that the options select.
 #[derive(Debug)]
-struct HistoryRange {
+pub(super) struct HistoryRange {
     from: Timestamp,
     /// Exclusive. `None`: until now.
     until: Option<Timestamp>,
@@ -186,17 +182,34 @@ struct HistoryRange {
 
 impl HistoryRange {
     fn resolve(options: &HistoryOptions, now: &ZonedDateTime) -> Result<Self, Failure> {
+        match &options.from {
+            Some(from) => Self::between(from, options.until.as_ref(), now),
+            None => Self::of_period(&options.period, now),
+        }
+    }
+
+    /// The fields `from` and `until` of a request.
+    pub(super) fn to_wire(&self) -> (String, String) {
+        (self.from.to_string(), self.until.map_or_default(|until| until.to_string()))
+    }
+
+    pub(super) fn of_period(period: &TimeArgument, now: &ZonedDateTime) -> Result<Self, Failure> {
+        let [from, until] = period.whole_days(now)?;
+        Ok(Self { from, until: Some(until) })
+    }
+
+    pub(super) fn between(
+        from_argument: &TimeArgument,
+        until: Option<&TimeArgument>,
+        now: &ZonedDateTime,
+    ) -> Result<Self, Failure> {
         let zone = now.time_zone().clone();
-        let Some(from_argument) = &options.from else {
-            let [from, until] = options.period.whole_days(now)?;
-            return Ok(Self { from, until: Some(until) });
-        };
         let mut from = from_argument.start(now)?;
         // The node leaves out a minute that begins before the range, so `30s` could show nothing.
         if let TimeArgument::Ago(_) = from_argument {
             from = Timestamp::from_second(from.as_second() / 60 * 60).unwrap_or(from);
         }
-        let until = options.until.as_ref().map(|until| until.start_after(from, now)).transpose()?;
+        let until = until.map(|until| until.start_after(from, now)).transpose()?;
         if let Some(until) = until.filter(|until| *until <= from) {
             let [from, until] =
                 [from, until].map(|time| format_distinct_minute(time.as_second(), &zone));
@@ -336,6 +349,16 @@ impl HistoryOutput {
         ))
     }
 
+    /// Names the rows whose marks only `--all-columns` has.
+    fn inexact_rows_warning(&self) -> Option<String> {
+        let rows =
+            self.rows.iter().filter(|row| row.went_without.is_some() && !row.went_without_exact);
+        let rows = format_list(rows.map(|row| format!("{} from {}", row.feature, row.from_label)));
+        (!rows.is_empty()).then(|| {
+            format!("went_without is not exact for {rows}: --all-columns marks each such row")
+        })
+    }
+
     fn csv(&self, all_columns: bool) -> String {
         let count = if all_columns { CSV_COLUMNS.len() } else { DEFAULT_CSV_COLUMN_COUNT };
         let rows = self.rows.iter().map(|row| row.csv_cells(&self.time_zone));
@@ -443,6 +466,8 @@ mod tests {
             2026-11-25 13:00,2026-11-25 14:00,asr.tier1,'mar-1,0,,,,,,\
             Europe/Berlin,1795608000,false,,false,\n";
         assert_eq!(history().csv(true), expected);
+        let warning = history().inexact_rows_warning().unwrap();
+        assert!(warning.contains("not exact for asr.tier1 from 2026-11-25 13:00:"), "{warning}");
         assert!(history().csv(false).lines().all(|line| line.split(',').count() == 12));
     }
 

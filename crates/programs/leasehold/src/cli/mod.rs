@@ -13,6 +13,7 @@ mod backup;
 mod bench;
 mod burst;
 mod callers;
+mod capacity;
 mod certificate;
 mod certs;
 mod cloud;
@@ -113,7 +114,7 @@ const GROUPS: &[CommandGroup] = &[
     },
     CommandGroup {
         heading: "Manage licenses",
-        names: &["entitlement", "cloud", "set", "usage", "policy", "evict"],
+        names: &["entitlement", "cloud", "set", "usage", "capacity", "policy", "evict"],
     },
     CommandGroup {
         heading: "Manage the cluster",
@@ -191,6 +192,8 @@ enum CliCommand {
     /// Shows the usage that the vendor bills.
     #[command(subcommand)]
     Usage(usage::UsageCommand),
+    /// Shows whether you have bought too much: the units bought against their peaks, for up to a year.
+    Capacity(capacity::CapacityOptions),
     /// Shows what happened in the cluster.
     Events(events::EventsOptions),
     /// Prints a link that signs your browser in to the dashboard. Subcommands invite other people.
@@ -289,6 +292,7 @@ async fn run_command(CliArguments { output, command }: CliArguments) -> Result<E
         CliCommand::Evict(options) => evict::run(options, output).await,
         CliCommand::Cloud(command) => cloud::run(command, output).await,
         CliCommand::Usage(command) => usage::run(command, output).await,
+        CliCommand::Capacity(options) => capacity::run(&options, output).await,
         CliCommand::Events(options) => events::run(&options, output).await,
         CliCommand::Dashboard(options) => dashboard::run(&options, output).await,
         CliCommand::Who(options) => who::run(&options, output).await,

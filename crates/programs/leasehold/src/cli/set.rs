@@ -353,7 +353,7 @@ pub(super) fn text(sets: &[LicenseSetOutput]) -> String {
         "HOME",
         "AWAY",
         // How long the home site may keep granting while it is isolated: `autonomy_ms`.
-        "ALONE FOR",
+        "AUTONOMY",
         "COVERS",
         "CONTRACT",
         "MAINTENANCE UNTIL",

@@ -412,7 +412,8 @@ impl UsageTotalsRow {
 }
 
 fn rows_text(rows: &[&UsageTotalsRow]) -> String {
-    let headers = TOTALS_COLUMNS.map(|header| header.to_uppercase().replace('_', " "));
+    let headers = TOTALS_COLUMNS
+        .map(|header| header.replace("folded", "replicated").to_uppercase().replace('_', " "));
     let headers = headers.each_ref().map(String::as_str);
     let numeric_columns = &headers[3..];
     let mut table = new_table(&headers, numeric_columns);

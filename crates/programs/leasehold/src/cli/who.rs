@@ -9,8 +9,8 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
 use jiff::Timestamp;
 use leasehold_display::{
-    UNLISTED_CALLS_NOTE, format_engine_instance, format_seconds, format_timestamp, new_table,
-    new_tenant_table, render_table,
+    UNLISTED_CALLS_NOTE, format_engine_instance, format_seconds, format_timestamp,
+    format_with_more, new_table, new_tenant_table, render_table,
 };
 use leasehold_wire::v1;
 use serde::Serialize;
@@ -113,6 +113,11 @@ struct HolderRow {
     engine_instance: Option<String>,
     #[serde(skip)]
     short_instance: Option<String>,
+    /// For the table, in which a process has one row for all its features and tenants.
+    #[serde(skip)]
+    feature_label: String,
+    #[serde(skip)]
+    tenant_label: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -140,6 +145,8 @@ pub(super) async fn run(options: &WhoOptions, output: Output) -> Result<(), Fail
         limit: *limit,
         oldest_first: *oldest,
         by_engine: *by == HolderGrouping::Engine,
+        // Scripts get the units of each feature.
+        join_features: output == Output::Table,
         ..v1::ListHoldersRequest::default()
     };
     let response = target.call(target.engines().list_holders(request)).await?;
@@ -172,6 +179,8 @@ impl HoldersOutput {
         };
         let holder_row = |holder: v1::Holder| HolderRow {
             oldest_call_age_s: age_s(holder.since_unix_ms),
+            feature_label: format_with_more(&holder.feature, holder.more_features),
+            tenant_label: non_empty(format_with_more(&holder.tenant, holder.more_tenants)),
             engines: holder.engines,
             address: non_empty(holder.address),
             sdk_version: non_empty(holder.sdk_version),
@@ -225,7 +234,7 @@ impl HoldersOutput {
     }
 
     fn engines_text(&self, skipped: u64) -> String {
-        let rows = self.holders.iter().map(|row| (row.engine_cells(), row.tenant.as_deref()));
+        let rows = self.holders.iter().map(|row| (row.engine_cells(), row.tenant_label.as_deref()));
         let table = new_tenant_table(ENGINE_COLUMNS, &["UNITS", "OLDEST CALL"], rows);
         self.page_text(&render_table(&table), skipped)
     }
@@ -283,7 +292,7 @@ impl HolderRow {
             or_dash(self.address.clone()),
             or_dash(self.sdk_version.clone()),
             or_dash(self.short_instance.clone()),
-            self.feature.clone(),
+            self.feature_label.clone(),
             super::members::node_name(self.node),
             self.units.to_string(),
             or_dash(self.oldest_call_age_s.map(format_seconds)),

@@ -180,7 +180,7 @@ fn a_command_without_settings_changes_nothing_at_a_production_node() {
     assert_refused(&["site", "drain", "dev", "--reason", "a test", "--admin", &admin], 2, &refusal);
     let audit = run(&["audit", "--admin", &admin, "--plain-text"]);
     let trail = String::from_utf8_lossy(&audit.stdout);
-    assert!(audit.status.success() && !trail.contains("Drain"), "{audit:?}");
+    assert!(audit.status.success() && !trail.contains("drain"), "{audit:?}");
 }
 
 #[test]

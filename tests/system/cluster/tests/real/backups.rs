@@ -141,7 +141,7 @@ async fn only_an_administrator_saves_a_backup_and_only_its_owner_can_read_it() {
         std::fs::set_permissions(&path, PermissionsExt::from_mode(0o644)).unwrap();
     }
     let audit = run_line(&mut cluster, 1, "audit").await.stdout;
-    assert_eq!(audit.lines().filter(|entry| entry.contains("SaveBackup")).count(), 4, "{audit}");
+    assert_eq!(audit.lines().filter(|entry| entry.contains("save backup")).count(), 4, "{audit}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -11,6 +11,7 @@
 //! also in the handle, where the recorder and `leasehold status` read it.
 
 mod backfill;
+pub mod capacity;
 pub mod recorder;
 pub mod tenants;
 
@@ -185,7 +186,7 @@ impl HistoryHandle {
         });
         let answer = tokio::time::timeout(REQUEST_TIMEOUT, answer).await.map_err(|_| {
             Status::deadline_exceeded(
-                "reading the history takes too long: ask for one tenant or a shorter time",
+                "reading the history takes too long: ask for one feature or tenant, or a shorter time",
             )
         })?;
         answer.map_err(unavailable)?

@@ -163,9 +163,14 @@ impl Dashboard for DashboardService {
         let v1::EndSessionRequest { number, reason } = request.get_ref();
         // This only validates the reason, which the access layer writes to the audit trail.
         parse_order(&request, reason)?;
+        let session = self.list().find(|session| session.number == *number);
         let has_ended =
             self.sessions.end_local(*number) || self.shared_sessions.revoke(*number).await?;
-        Ok(Response::new(v1::EndSessionResponse { was_so: !has_ended }))
+        let mut response = Response::new(v1::EndSessionResponse { was_so: !has_ended });
+        if let Some(session) = session.filter(|session| !session.who.is_empty()) {
+            response.extensions_mut().insert(crate::access::AuditedName(session.who));
+        }
+        Ok(response)
     }
 }
 

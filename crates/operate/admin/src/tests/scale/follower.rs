@@ -8,6 +8,7 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use leasehold_history::archive::HistoryArchive;
 use leasehold_history::calendar::Calendar;
+use leasehold_history::capacity;
 use leasehold_history::query;
 use leasehold_history::tenant_query::TenantQuery;
 use leasehold_ledger::Replica;
@@ -113,6 +114,7 @@ impl SimulatedFollower {
             "Status" => grpc_frame(&self.status(Message::decode(request).unwrap())),
             "ShowFailover" => grpc_frame(&failover::build_response(&self.replica, Moment(0))),
             "ShowHistory" => grpc_frame(&self.history(&Message::decode(request).unwrap())),
+            "ShowCapacity" => grpc_frame(&self.capacity(&Message::decode(request).unwrap())),
             "ListTenants" => grpc_frame(
                 &self.tenants.list(&self.replica.ledger, &Message::decode(request).unwrap()),
             ),
@@ -165,6 +167,15 @@ impl SimulatedFollower {
         let query = query?.with_max_series(request.max_series);
         let rows = query.rows(&self.archive, |id| ledger.tenant_name(id).cloned())?;
         Ok(v1::ShowTenantHistoryResponse { rows, ..Default::default() })
+    }
+
+    fn capacity(&self, request: &v1::ShowCapacityRequest) -> v1::ShowCapacityResponse {
+        let now_s = Timestamp::now().as_second().cast_unsigned();
+        let response =
+            capacity::run_query(&self.archive, None, &Calendar::default(), now_s, request);
+        let mut response = response.unwrap();
+        capacity::add_licenses(&mut response, request, &self.replica.ledger, 0, now_s);
+        response
     }
 
     fn history(&self, request: &v1::ShowHistoryRequest) -> v1::ShowHistoryResponse {

@@ -14,11 +14,13 @@ use jiff::tz::TimeZone;
 use leasehold_actor::CancellationToken;
 use leasehold_dashboard::{AdminServices, DashboardBackend, DashboardSettings, SessionStore};
 use leasehold_history::archive::HistoryArchive;
-use leasehold_history::{HistoryBlock, Shortage, UseRecord};
+use leasehold_history::calendar::Calendar;
+use leasehold_history::{HistoryBlock, Shortage, UseRecord, capacity};
 use leasehold_ledger::{Ledger, Replica};
 use leasehold_node::peers::NodeReports;
 use leasehold_node::testing::ledgers;
 use leasehold_transport::{Listener, ListenerKind, ListenerLimits, Transport, serve_http};
+use leasehold_wire::v1;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -63,6 +65,7 @@ const PAGES: &[&str] = &[
     "/usage?show=billed",
     "/capacity?month=MONTH",
     "/capacity?month=MONTH&feature=engine.voice-0",
+    "/capacity?show=surplus&range=year",
     "/events",
     "/diagnostics",
     "/diagnostics?from=1&to=5&path=1+5",
@@ -116,6 +119,29 @@ async fn each_page_of_a_large_cluster_is_small_and_quick() {
         std::fs::write(format!("{SAVED_PAGES}/style.css"), style).unwrap();
     }
     assert!(over_the_limit.is_empty(), "{over_the_limit:#?}");
+}
+
+#[test]
+#[ignore = "measures a release build: make slow T=scale"]
+fn the_capacity_of_a_year() {
+    let home = tempfile::tempdir().unwrap();
+    let mut minutes = Vec::new();
+    record_hours(&large_ledger(), 12..13, |minute| minutes.push(minute.record));
+    let archive = repeat_for_a_year(&home, &minutes);
+    let now_s = Timestamp::now().as_second().cast_unsigned();
+    for (named, expected) in [(5, 5), (0, 1_000)] {
+        let features = (0..named).map(|number| format!("engine.voice-{number}")).collect();
+        let request =
+            v1::ShowCapacityRequest { features, last_s: 365 * 86_400, ..Default::default() };
+        let began = thread_cpu_time();
+        let response = capacity::run_query(&archive, None, &Calendar::default(), now_s, &request);
+        let time = thread_cpu_time() - began;
+        println!("a year's capacity of {expected} features takes {time:?}");
+        let features = response.unwrap().features;
+        assert!(features.len() == expected && features[0].hours >= 365 * 24, "{:?}", features[0]);
+        // A node gives up after 9 s.
+        assert!(!IS_TIMED || time < Duration::from_secs(4));
+    }
 }
 
 /// Returns each page's body, and the median of its processor times. It requests the pages in rounds,

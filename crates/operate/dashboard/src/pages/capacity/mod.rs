@@ -1,17 +1,19 @@
 //! The page "Capacity" and its CSV file, for the person who buys licenses: each feature's daily peak
-//! in a month against what was bought then, and the callers whom more units would have served.
+//! in a month against what was bought then, and the callers whom more units would have served. The module
+//! `surplus` answers the opposite question.
 //!
 //! A month of all features is too much to read for one page of a large cluster. So the page first
 //! finds the features that ran short, which is cheap, and then reads the days of those that it shows.
 
 mod figures;
 mod month;
+mod surplus;
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use figures::{COLUMNS, CSV_HEADER, CapacityFigures, csv_line};
-use leasehold_display::format_count;
+use leasehold_display::{format_count, format_share};
 use leasehold_pages::{
     Block, Button, Cell, ConcernView, FormField, Input, Page, Section, Table, Tone, build_url,
 };
@@ -20,7 +22,9 @@ use month::Month;
 use tonic::Status;
 
 use super::PageContext;
-use super::history::{FeatureHistory, format_instant, is_recorded, known_percent};
+use super::history::{
+    FeatureHistory, features_of_period, format_instant, is_recorded, known_percent,
+};
 use crate::view::chart::{format_in, zone_name};
 use crate::view::result_section;
 
@@ -41,20 +45,36 @@ const METHOD: [&str; 3] = [
 ];
 
 pub(super) async fn page(context: &PageContext) -> Page {
+    if context.query.text("show") == "surplus" {
+        return surplus::page(context).await;
+    }
     let months = Month::all(&context.overview.time_zone);
     let choices = months.iter().map(|month| (month.key(), month.name())).collect();
     let fields = vec![
         FormField::new("month", "Month", context.query.text("month"), Input::Choice(choices)),
         context.feature_field("Feature (all if empty)"),
     ];
-    let mut sections =
-        vec![Section::new("What to show", [context.query_form(fields, "Show")]).bare()];
+    let mut sections = vec![
+        Section::new("What to show", [questions(context), context.query_form(fields, "Show")])
+            .bare(),
+    ];
     match month_sections(context).await {
         Ok(of_month) => sections.extend(of_month),
         Err(status) => sections.push(result_section("Month", Err(status))),
     }
     sections.push(Section::new("How this is counted", METHOD.map(Block::text)));
     Page::new("Capacity", sections)
+}
+
+/// The links to the page's two views.
+fn questions(context: &PageContext) -> Block {
+    let feature = ("feature", context.query.text("feature"));
+    let surplus_url = build_url("/capacity", &[("show", "surplus"), ("range", "year"), feature]);
+    let is_surplus = context.query.text("show") == "surplus";
+    Block::Buttons(vec![
+        Button::link("Did we buy enough?", build_url("/capacity", &[feature])).current(!is_surplus),
+        Button::link("Did we buy too much?", surplus_url).current(is_surplus),
+    ])
 }
 
 /// Returns the file's name and text. It has a line for each feature and day.
@@ -78,26 +98,20 @@ async fn month_sections(context: &PageContext) -> Result<Vec<Section>, Status> {
     let Some(shown) = features.chunks(FEATURES_PER_PAGE).nth(page) else { return Ok(nothing()) };
     let history = fetch_days(context, month, shown).await?;
     let days = history.feature_rows(&shown[0]);
-    let recorded_days = days.iter().filter(|day| is_recorded(day)).count();
-    if recorded_days == 0 {
+    if !days.iter().any(is_recorded) {
         return Ok(nothing());
     }
 
     let mut blocks = summary_blocks(context, month, shown, &history, page == 0);
     if last_page > 0 {
         blocks.push(Block::Note(format!(
-            "Page {} of {}. Features that ran short come first, then the others that are licensed \
-             today. The CSV file has all.",
+            "Page {} of {}. Features that ran short come first, then the others. The CSV file has all.",
             page + 1,
             last_page + 1
         )));
     }
     blocks.push(buttons(context, month, page, last_page));
-    let coverage = format!(
-        "{recorded_days} of {} recorded, in {}.",
-        format_count(days.len() as u64, "day"),
-        zone_name(zone)
-    );
+    let coverage = format!("{} Days are in {}.", describe_coverage(days), zone_name(zone));
     let mut sections = vec![Section::new(month.name(), blocks).with_age(coverage)];
     let charts = shown.iter().map(|name| history.chart_source(context, name).capacity_chart());
     sections.push(Section::new("Daily peaks", charts.map(Block::Chart)));
@@ -107,22 +121,34 @@ async fn month_sections(context: &PageContext) -> Result<Vec<Section>, Status> {
     Ok(sections)
 }
 
+/// A day of an outage has a record, but no figures.
+fn describe_coverage(days: &[v1::HistoryRow]) -> String {
+    let known_s = days.iter().map(|day| day.known_s).sum();
+    let duration_s = days.iter().map(|day| day.until_unix_s.abs_diff(day.from_unix_s)).sum();
+    format!(
+        "Figures for {} of {}, and {} of the time.",
+        days.iter().filter(|day| day.used.is_some()).count(),
+        format_count(days.len() as u64, "day"),
+        format_share(known_s, duration_s)
+    )
+}
+
 /// The features to show. Those that most callers lacked come first.
 async fn ranked_features(context: &PageContext, month: Month) -> Result<Vec<String>, Status> {
     let chosen = context.query.text("feature");
     if !chosen.is_empty() {
         return Ok(vec![chosen.to_owned()]);
     }
-    let licensed = &context.overview.features;
-    let is_small = licensed.len() <= FEATURES_PER_PAGE;
-    let mut request = month.period(&context.overview.time_zone).request(&[]);
+    let period = month.period(&context.overview.time_zone);
+    let is_small = context.overview.features.len() <= FEATURES_PER_PAGE;
+    let mut request = period.request(&[]);
     request.set_detail(if is_small { HistoryDetail::Capacity } else { HistoryDetail::Shortages });
     let totals = FeatureHistory::fetch(context, request).await?;
-    let mut names: BTreeSet<&String> = totals.rows.keys().collect();
+    let mut names: BTreeSet<String> = totals.rows.keys().cloned().collect();
     if !is_small {
-        names.extend(licensed.keys());
+        names.extend(features_of_period(context, period).await?);
     }
-    let mut names: Vec<String> = names.into_iter().cloned().collect();
+    let mut names = Vec::from_iter(names);
     names.sort_by_cached_key(|name| {
         let figures = CapacityFigures::of(totals.feature_rows(name));
         Reverse((figures.shortage.callers, figures.peak_percent))
@@ -241,4 +267,20 @@ fn days_table(context: &PageContext, days: &[v1::HistoryRow]) -> Block {
         cells
     });
     Block::Table(Table::new("days", &[&["Day"], &COLUMNS[..], &["#Time known"]].concat(), rows))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_day_without_figures_does_not_count_as_covered() {
+        let day = v1::HistoryRow { until_unix_s: 86_400, ..Default::default() };
+        let used = Some(v1::HistoryUse::default());
+        let days = [
+            v1::HistoryRow { known_s: 43_200, used, ..day.clone() },
+            v1::HistoryRow { without_service_s: Some(86_400), ..day },
+        ];
+        assert_eq!(describe_coverage(&days), "Figures for 1 of 2 days, and 25.0 % of the time.");
+    }
 }

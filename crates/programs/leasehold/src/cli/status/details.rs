@@ -111,7 +111,7 @@ fn figures_text(status: &ClusterStatus) -> String {
 }
 
 fn sites_table(sites: &[SiteStatusRow]) -> String {
-    let numeric_columns = ["NODES", "LIVE", "UNITS LENT", "CHECKOUTS"];
+    let numeric_columns = ["NODES", "LIVE", "UNITS HELD", "CHECKOUTS"];
     let headers = [&["SITE", "STATE"][..], &numeric_columns].concat();
     let mut table = new_table(&headers, &numeric_columns);
     for site in sites {
@@ -153,13 +153,13 @@ fn nodes_table(nodes: &[NodeStatusRow]) -> String {
         "LEASE",
         "EPOCH",
         "HEARTBEAT",
-        "UNITS LENT",
+        "UNITS HELD",
         "CHECKOUTS",
         "VERSION",
         "HIGHEST LEVEL",
     ];
     let numeric_columns =
-        ["NODE", "EPOCH", "HEARTBEAT", "UNITS LENT", "CHECKOUTS", "HIGHEST LEVEL"];
+        ["NODE", "EPOCH", "HEARTBEAT", "UNITS HELD", "CHECKOUTS", "HIGHEST LEVEL"];
     let mut table = new_table(&headers, &numeric_columns);
     for node in nodes {
         let heartbeat = node.last_heartbeat_ms_ago;

@@ -163,7 +163,7 @@ async fn a_revocation_ends_connections_and_sessions_and_holds_through_restarts_a
         .unwrap();
     assert!(revoked_at.elapsed() < Duration::from_secs(5), "{:?}", revoked_at.elapsed());
     assert!(curl(&deployment, &open_page).ends_with("401"));
-    operate(&deployment, "audit").await.assert_exit(0, "RevokeCertificate");
+    operate(&deployment, "audit").await.assert_exit(0, "revoke certificate");
     operate(&deployment, "events").await.assert_exit(0, "of eve (admin) is revoked");
 
     // The node that was down starts without a leader, and Eve is its first client.
