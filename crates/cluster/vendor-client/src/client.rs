@@ -1,5 +1,5 @@
-//! A `reqwest` client for the vendor's server, the License Node. A cluster uses it for two
-//! requests: to fetch the vendor's key set (its signed public keys), and to exchange a sealed
+//! A `reqwest` client for the vendor's server, the License Node. A cluster uses it to fetch the vendor's
+//! key set (its signed public keys), to ask whether an order waits, and to exchange a sealed
 //! (encrypted) usage report for a sealed reply. A *response* is any HTTP response, an *answer* is
 //! its content, and a *reply* is the answer to a report.
 //!
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use http_body_util::{BodyExt as _, Limited};
 use leasehold_types::exchange::{
-    CONTENT_TYPE as SEALED_MEDIA_TYPE, EXCHANGE_PATH, ExchangeStep, KEYS_PATH,
+    CONTENT_TYPE as SEALED_MEDIA_TYPE, EXCHANGE_PATH, ExchangeStep, KEYS_PATH, ORDER_CHECK_PATH,
 };
 use leasehold_types::file_text;
 use leasehold_types::limits::{KEY_SET_BYTES_MAX, SEALED_REPLY_BYTES_MAX};
@@ -181,11 +181,27 @@ impl VendorClient {
         url: &Url,
         sealed_report: Vec<u8>,
     ) -> Result<VendorAnswer, VendorRequestError> {
-        let request = self
-            .http
-            .post(endpoint_url(url, EXCHANGE_PATH))
-            .header(CONTENT_TYPE, SEALED_MEDIA_TYPE)
-            .body(sealed_report);
+        self.post_sealed(endpoint_url(url, EXCHANGE_PATH), sealed_report).await
+    }
+
+    /// Posts the sealed question whether an order waits, and returns the sealed answer.
+    ///
+    /// # Errors
+    /// As for [`VendorClient::exchange`].
+    pub async fn check_orders(
+        &self,
+        url: &Url,
+        sealed_question: Vec<u8>,
+    ) -> Result<VendorAnswer, VendorRequestError> {
+        self.post_sealed(endpoint_url(url, ORDER_CHECK_PATH), sealed_question).await
+    }
+
+    async fn post_sealed(
+        &self,
+        endpoint: String,
+        sealed: Vec<u8>,
+    ) -> Result<VendorAnswer, VendorRequestError> {
+        let request = self.http.post(endpoint).header(CONTENT_TYPE, SEALED_MEDIA_TYPE).body(sealed);
         self.send_and_read(request, SEALED_MEDIA_TYPE, SEALED_REPLY_BYTES_MAX).await
     }
 

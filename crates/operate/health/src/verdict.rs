@@ -2,7 +2,7 @@
 
 use leasehold_display::{
     SiteState, describe_isolated_service, describe_lockout, describe_present_outage,
-    describe_recent_callers, format_list, format_some, to_sentence,
+    describe_recent_callers, format_list, format_some, is_site_fenced, to_sentence,
 };
 use leasehold_wire::v1::{self, CallerCondition, LeaseState};
 
@@ -147,7 +147,9 @@ impl ClusterOverview {
                 } else {
                     format!(", and its calls run at {hosts}")
                 };
-                format!(" Site {site} is {}{calls}.", state.label())
+                let state =
+                    if is_site_fenced(&self.status, site) { "fenced" } else { state.label() };
+                format!(" Site {site} is {state}{calls}.")
             }
             _ => format!(
                 " Sites {} are out of service.",

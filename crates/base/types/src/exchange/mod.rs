@@ -20,6 +20,7 @@ mod bytes;
 mod code;
 mod host;
 mod keys;
+mod order_check;
 mod reply;
 mod report;
 #[cfg(feature = "sealing")]
@@ -35,6 +36,7 @@ pub use self::bytes::{PublicKey, ReportDigest};
 pub use self::code::{ActivationCode, InvalidCode};
 pub use self::host::{BuildVersion, ReportedHost};
 pub use self::keys::{ExchangeKey, KeySet, KeySetError, KeyUse, NamedKey};
+pub use self::order_check::{OrderAnswer, OrderQuestion};
 pub use self::reply::{ReplyError, ReportVerdict, VendorReply};
 pub use self::report::{
     BackupUse, EarlierSeries, EntitlementPart, Report, ReportError, ReportedDay, ReportedEngine,
@@ -81,5 +83,7 @@ pub const PARSER: u32 = PARSERS.newest();
 pub const CONTENT_TYPE: &str = "application/vnd.leasehold.exchange";
 /// The path, below its URL, where a License Node accepts reports.
 pub const EXCHANGE_PATH: &str = "/v1/exchange";
+/// The path, below its URL, where a License Node says whether an order waits.
+pub const ORDER_CHECK_PATH: &str = "/v1/order-check";
 /// The path, below its URL, where a License Node serves its key set.
 pub const KEYS_PATH: &str = "/v1/keys";

@@ -1,5 +1,5 @@
-//! The axum router of the vendor's server. Customers' clusters use its two routes to post an
-//! encrypted usage report, and to download the vendor's public keys.
+//! The axum router of the vendor's server. Customers' clusters use its routes to post an
+//! encrypted usage report, to ask whether an order waits, and to download the vendor's public keys.
 //!
 //! The server faces the internet, so a middleware guards every request with a size limit, a
 //! per-client rate limiter, a semaphore for the requests in flight, and a timeout. New reports of
@@ -22,7 +22,7 @@ use leasehold_office::store::clusters::VIA_FILE;
 use leasehold_office::store::{SERVER_ACTOR, with_deadline};
 use leasehold_office::vault::UnknownKey;
 use leasehold_transport::{FairSemaphore, PeerInfo};
-use leasehold_types::exchange::{CONTENT_TYPE, EXCHANGE_PATH, KEYS_PATH};
+use leasehold_types::exchange::{CONTENT_TYPE, EXCHANGE_PATH, KEYS_PATH, ORDER_CHECK_PATH};
 use leasehold_types::limits::SEALED_REPORT_BYTES_MAX;
 
 use super::rate_limiter::ClientRateLimiter;
@@ -79,6 +79,7 @@ pub(crate) fn router(
         // These routes accept any HTTP method, and their handlers reject the wrong ones with the
         // usual error. The router's own 405 would reveal which paths exist.
         .route(EXCHANGE_PATH, any(handle_exchange))
+        .route(ORDER_CHECK_PATH, any(handle_order_check))
         .route(KEYS_PATH, any(handle_keys))
         .fallback(bad_request_response)
         .layer(DefaultBodyLimit::max(SEALED_REPORT_BYTES_MAX))
@@ -160,6 +161,28 @@ async fn handle_exchange(
                 "the License Node can't answer a report: the cluster will send it again"
             );
             record_outcome("failed", busy_response())
+        }
+    }
+}
+
+/// A question can be replayed, so it counts against the rate limit.
+async fn handle_order_check(
+    State(state): State<Arc<ExchangeServerState>>,
+    method: Method,
+    body: Result<Bytes, BytesRejection>,
+) -> Response {
+    let (Method::POST, Ok(body)) = (method, body) else { return bad_request_response().await };
+    match with_deadline(state.report_handler.handle_order_check(&body)).await {
+        Ok(sealed_answer) => {
+            ([(header::CONTENT_TYPE, CONTENT_TYPE)], sealed_answer).into_response()
+        }
+        Err(error) if error.is::<ReportRejected>() => bad_request_response().await,
+        Err(error) => {
+            tracing::error!(
+                error = format!("{error:#}"),
+                "the License Node can't say whether an order waits"
+            );
+            busy_response()
         }
     }
 }

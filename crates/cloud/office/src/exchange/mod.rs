@@ -18,6 +18,7 @@
 
 mod enrollment;
 mod entitlements;
+mod order_check;
 
 use anyhow::{Context, anyhow};
 use leasehold_types::exchange::sealed::{SealedMessageKind, seal};

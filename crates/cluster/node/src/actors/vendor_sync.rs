@@ -20,8 +20,8 @@ use leasehold_leader::vendor_sync::VendorSync;
 use leasehold_leader::vendor_sync::message::{
     VendorRequest, VendorRequestOutcome, VendorSyncEffect,
 };
-use leasehold_ledger::cloud::ReportSeed;
 use leasehold_ledger::cloud::command::{CloudCommand, ExchangeStep};
+use leasehold_ledger::cloud::{ReportSeed, SealedQuestion};
 use leasehold_ledger::command::{Command, CommandOutcome};
 use leasehold_ledger::id::{ShortText, Url};
 use leasehold_vendor_client::{
@@ -59,6 +59,7 @@ pub struct VendorSyncTask {
 enum VendorSyncCompletion {
     Proposed { term: u64, token: u64, outcome: Option<CommandOutcome> },
     Answered { term: u64, token: u64, answer: VendorRequestOutcome },
+    OrdersChecked { newest_serial: Option<u64> },
 }
 
 impl VendorSyncTask {
@@ -117,6 +118,19 @@ impl VendorSyncTask {
         let now = now(&self.clock);
         let seed = ReportSeed(random()?);
         self.context.consensus.read(|replica| vendor_sync.on_tick(now, replica, seed));
+        let seed = ReportSeed(random()?);
+        let question =
+            self.context.consensus.read(|replica| vendor_sync.take_question(&replica.ledger, seed));
+        if let Some((question, urls)) = question {
+            let client = self.make_client();
+            self.completions.spawn(async move {
+                let newest_serial = match client.await {
+                    Ok(Ok(client)) => check_orders(&client, &question, urls).await,
+                    Ok(Err(_)) | Err(_) => None,
+                };
+                VendorSyncCompletion::OrdersChecked { newest_serial }
+            });
+        }
         Ok(())
     }
 
@@ -208,12 +222,36 @@ impl VendorSyncTask {
                     vendor_sync.on_response(now, replica, token, answer, seed);
                 });
             }
+            VendorSyncCompletion::OrdersChecked { newest_serial } => {
+                let serial = newest_serial.unwrap_or(0);
+                self.context
+                    .consensus
+                    .read(|replica| vendor_sync.on_order_answer(&replica.ledger, serial));
+            }
             // The result belongs to an earlier term in which this node led. The state machine of
             // that term is gone.
             VendorSyncCompletion::Proposed { .. } | VendorSyncCompletion::Answered { .. } => {}
         }
         Ok(())
     }
+}
+
+/// The serial of the vendor's newest entitlement. A failure raises no alarm, because only reports count as contact.
+async fn check_orders(
+    client: &VendorClient,
+    question: &SealedQuestion,
+    urls: impl IntoIterator<Item = Url>,
+) -> Option<u64> {
+    for url in urls {
+        if let Ok(VendorAnswer::Bytes(sealed)) =
+            client.check_orders(&url, question.bytes.clone()).await
+            && let Some(answer) = question.open_answer(&sealed)
+        {
+            return Some(answer.serial);
+        }
+        tracing::debug!(%url, "the vendor has not said whether an order waits");
+    }
+    None
 }
 
 /// Sends a request to the vendor, and waits for its answer.

@@ -22,6 +22,7 @@ use super::admin::AdminOptions;
 use super::burst::{self, BurstUseRow};
 use super::leaderless::LeaderCheck;
 use super::print::{Code, Effect, print_notice, write_stdout};
+use super::reconcile::{self, ReconcileOptions};
 use super::timespan::{self, TimeArgument};
 use super::usage_months::{self, MonthsOptions};
 use super::{Failure, Output};
@@ -34,6 +35,8 @@ pub(super) enum UsageCommand {
     Days(DaysOptions),
     /// Shows what was used in each of the last 14 months, in total or by tenant.
     Months(MonthsOptions),
+    /// Compares the vendor's statements with the cluster's counters. Exits with 1 if a line differs.
+    Reconcile(ReconcileOptions),
     /// Adds to the totals what a lost node had counted and not sent, from its data directory. You
     /// can repeat this: no usage counts twice.
     Salvage(SalvageOptions),
@@ -150,6 +153,7 @@ pub(super) async fn run(command: UsageCommand, output: Output) -> Result<(), Fai
         UsageCommand::Totals(options) => show_totals(options, output).await,
         UsageCommand::Days(options) => show_days(options, output).await,
         UsageCommand::Months(options) => usage_months::run(options, output).await,
+        UsageCommand::Reconcile(options) => reconcile::run(options, output).await,
         UsageCommand::Salvage(options) => salvage(options, output).await,
     }
 }

@@ -20,6 +20,7 @@
 //! vendor sync reads the ledger and continues from there.
 
 pub mod message;
+mod order_check;
 mod renewals;
 #[cfg(test)]
 mod tests;
@@ -27,13 +28,14 @@ mod tests;
 use std::collections::VecDeque;
 
 use leasehold_ledger::cloud::command::{CloudCommand, ExchangeStep, FailedAttempt};
-use leasehold_ledger::cloud::{DAY_MS, Enrollment, ReportSeed, VendorState};
+use leasehold_ledger::cloud::{DAY_MS, Enrollment, ReportSeed, SealedQuestion, VendorState};
 use leasehold_ledger::command::{Command, CommandOutcome};
 use leasehold_ledger::id::{NodeId, ShortText, Url};
 use leasehold_ledger::time::{Moment, Now};
 use leasehold_ledger::usage::Series;
 use leasehold_ledger::{Ledger, Replica};
 use message::{VendorRequest, VendorRequestOutcome, VendorSyncEffect};
+use order_check::OrderCheck;
 use sha2::{Digest, Sha256};
 
 /// How often the vendor sync checks whether there is something to do.
@@ -87,6 +89,7 @@ pub struct VendorSync {
     enrollment: Option<Enrollment>,
     /// Whether this leader has started the delay of `NEW_LEADER_JITTER_MS`, or does not need it.
     is_initial_delay_handled: bool,
+    order_check: OrderCheck,
     effects: VecDeque<VendorSyncEffect>,
 }
 
@@ -131,6 +134,7 @@ impl VendorSync {
             last_seen_sync_request: None,
             enrollment: None,
             is_initial_delay_handled: false,
+            order_check: OrderCheck::default(),
             effects: VecDeque::new(),
         }
     }
@@ -173,6 +177,43 @@ impl VendorSync {
             self.failed_rounds = 0;
         }
         self.resume_from_ledger(now, &replica.ledger, random);
+    }
+
+    /// The question whether an order waits, if it is due, and the URLs to try. A failure needs no handling, because the
+    /// daily report brings the order, too.
+    pub fn take_question(
+        &mut self,
+        ledger: &Ledger,
+        random: ReportSeed,
+    ) -> Option<(SealedQuestion, VecDeque<Url>)> {
+        let vendor_state = ledger.cloud();
+        let interval_ms =
+            scale_to_day_length(ledger, order_check::INTERVAL_MS).max(order_check::MIN_INTERVAL_MS);
+        let is_due = self.order_check.take_turn(
+            ledger.clock_ms(),
+            vendor_state.last_reply_ms()?,
+            interval_ms,
+        );
+        if !is_due || vendor_state.pending_report().is_some() {
+            return None;
+        }
+        let urls =
+            Some(self.urls_in_turn(vendor_state.enrollment()?)).filter(|urls| !urls.is_empty())?;
+        Some((ledger.sealed_question(random)?, urls))
+    }
+
+    /// `serial` is that of the vendor's newest entitlement.
+    pub fn on_order_answer(&mut self, ledger: &Ledger, serial: u64) {
+        self.order_check.on_answer(serial, ledger.entitlement_serial().unwrap_or(0));
+    }
+
+    /// The URL that has answered last comes first.
+    fn urls_in_turn(&self, enrollment: &Enrollment) -> VecDeque<Url> {
+        let mut urls: VecDeque<Url> = enrollment.urls().iter().cloned().collect();
+        if let Some(index) = urls.iter().position(|url| Some(url) == self.last_good_url.as_ref()) {
+            urls.rotate_left(index);
+        }
+        urls
     }
 
     /// Handles the outcome of a proposal, which is `None` if it is unknown whether the command was
@@ -282,13 +323,10 @@ impl VendorSync {
         }
         if vendor_state.pending_report().is_some() || vendor_state.keys().is_none() {
             // Send or resend the pending report. Before the first report, fetch the vendor's keys.
-            let mut urls: VecDeque<Url> = enrollment.urls().iter().cloned().collect();
-            let last_good_url = self.last_good_url.as_ref();
-            if let Some(index) = urls.iter().position(|url| Some(url) == last_good_url) {
-                urls.rotate_left(index);
-            }
-            self.begin_round(now, ledger, urls, random);
-        } else if needs_immediate_report(vendor_state, ledger) {
+            self.order_check.is_order_waiting = false;
+            self.begin_round(now, ledger, self.urls_in_turn(enrollment), random);
+        } else if self.order_check.is_order_waiting || needs_immediate_report(vendor_state, ledger)
+        {
             self.propose(now, ledger.next_report_command(random));
         } else if !is_report_due(vendor_state, ledger) {
             // The next report becomes due while this leader is running, so the random delay of a

@@ -29,6 +29,7 @@ mod certificate;
 pub mod command;
 mod contact;
 mod engine_versions;
+mod order_check;
 mod pages;
 mod reports;
 pub(crate) mod rows;
@@ -56,6 +57,7 @@ use crate::id::{Secret, ShortText, Url};
 use crate::record::level::is_default;
 pub use contact::{ContactAge, ContactCount, ContactState};
 pub use leasehold_types::date::DAY_MS;
+pub use order_check::SealedQuestion;
 pub use reports::{ExchangeOutcome, ExchangeRecord, PendingReport, ReportSeed, SealedReport};
 
 /// The ledger's state of the connection to the vendor.

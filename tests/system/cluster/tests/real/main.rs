@@ -48,6 +48,7 @@ mod old_clusters;
 mod one_node;
 mod operator_output;
 mod operators;
+mod orders;
 mod other_tools;
 mod overload;
 mod paging;
