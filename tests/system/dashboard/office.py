@@ -21,6 +21,7 @@ from test_pages import is_too_wide, violations
 
 ROLES = ["viewer", "support", "sales", "billing"]
 PORTS = [27421, 27422]
+SLOW_NETWORK = {"offline": False, "latency": 200, "downloadThroughput": -1, "uploadThroughput": -1}
 
 
 class Office:
@@ -100,10 +101,44 @@ class Staff(Person):
             self.press("Menu")
         super().go_to(title)
 
-    def fill(self, fields, button):
+    def fill(self, fields, button=None):
         for label, text in fields.items():
             self.field(label).fill(str(text))
-        self.press(button)
+        if button:
+            self.press(button)
+
+    def press_twice(self, name):
+        """Double-clicks on a slow network. The browser drops the first answer, and shows the second.
+
+        Each answer is held back, so both clicks reach a server even on a busy machine.
+        """
+        button = self.page.get_by_role("button", name=name)
+        self.page.wait_for_load_state()
+        button.hover()
+        box = button.bounding_box()
+        click = {"x": box["x"] + box["width"] / 2, "y": box["y"] + box["height"] / 2}
+        click |= {"button": "left", "clickCount": 1}
+        devtools, held = self.context.new_cdp_session(self.page), []
+        devtools.on("Fetch.requestPaused", lambda event: held.append(event))
+        devtools.send("Network.enable")
+        devtools.send("Network.emulateNetworkConditions", SLOW_NETWORK)
+        answers = {"resourceType": "Document", "requestStage": "Response"}
+        devtools.send("Fetch.enable", {"patterns": [answers]})
+
+        def count_answers():
+            # Playwright delivers events only during a call.
+            devtools.send("Browser.getVersion")
+            return sum("responseStatusCode" in it for it in held)
+
+        for count in [1, 2]:
+            for step in ["mousePressed", "mouseReleased"]:
+                devtools.send("Input.dispatchMouseEvent", click | {"type": step})
+            until("a server answers", lambda count=count: count_answers() == count)
+        with self.page.expect_event("load"):
+            devtools.send("Fetch.disable")
+        devtools.detach()
+        assert {it["request"]["method"] for it in held} == {"POST"}
+        self.sees_no("Nothing was changed")
 
     def field(self, label):
         return self.page.get_by_label(re.compile("^" + re.escape(label)))

@@ -1,5 +1,6 @@
 """The License Node's pages, as the vendor's sales, support and billing use them."""
 
+import collections
 import concurrent.futures
 import contextlib
 import json
@@ -7,6 +8,7 @@ import json
 import pytest
 from cluster import Cluster, in_days, license_sets
 from office import PORTS, ROLES, Office, Staff, hidden
+from playwright.sync_api import expect
 from test_pages import TYPED
 
 LOOKS = {
@@ -95,7 +97,7 @@ def test_a_sale_reaches_a_real_cluster_and_is_billed(office, staff, look):
     support.follow("fork")
     support.examine("flags", "was copied")
     support.field("The cause").check()
-    support.press("Clear the flags")
+    support.press_twice("Clear the flags")
     support.go_to("Events")
     support.examine("events", "Cleared the flag")
 
@@ -117,9 +119,10 @@ def sell(sales):
     sales.fill({"Customer's name": "x" * 121, "Contact": "</textarea>" + TYPED}, "Add the customer")
     sales.is_rejected("Customer's name", "x" * 121, "at most 120")
     sales.examine("search", "No customer")
-    sales.fill({"Customer's name": TYPED}, "Add the customer")
+    sales.fill({"Customer's name": TYPED})
+    sales.press_twice("Add the customer")
     sales.examine("customer", "</textarea>" + TYPED)
-    sales.press("Add the installation")
+    sales.press_twice("Add the installation")
     sales.follow("Place an order")
     sales.follow("New set")
     dates = {"Last day": in_days(40), "Maintenance": in_days(40)}
@@ -128,12 +131,12 @@ def sell(sales):
     sales.examine("order", "New set")
     sales.fill({"Features": "asr.tier1 200\ntts.emma\t100"}, "Preview")
     sales.examine("preview", "asr.tier1: 0 → 200 units")
-    sales.press("Place the order")
+    sales.press_twice("Place the order")
     sales.follow("Make an activation code")
-    sales.press("Make the code")
+    sales.press_twice("Make the code")
     code = sales.page.locator("pre").inner_text()
     sales.page.reload()
-    sales.sees("A code was made since")
+    sales.sees(code)
     return code
 
 
@@ -142,11 +145,12 @@ def enroll_by_files(support, node, code):
     node.command("cloud", "enroll", code)
     node.command("cloud", "keys", support.download("Download the key set"))
     node.command("cloud", "export", node.folder / "report")
-    for file, text in [("node.toml", "not a valid report"), ("report", "Download the reply")]:
-        support.field("Report file").set_input_files(node.folder / file)
-        support.press("Answer the report")
-        support.sees(text)
-    support.examine("reply", node.cluster.id)
+    support.field("Report file").set_input_files(node.folder / "node.toml")
+    support.press("Answer the report")
+    support.sees("not a valid report")
+    support.field("Report file").set_input_files(node.folder / "report")
+    support.press_twice("Answer the report")
+    support.examine("reply", f"{node.cluster.id} is accepted")
     node.command("cloud", "import", support.download("Download the reply"))
 
 
@@ -165,6 +169,10 @@ def add_history(office):
         UPDATE series SET last_at = last_at - 9 * 86400;
         UPDATE clusters SET last_contact_at = last_contact_at - 9 * 86400, last_via = 'http',
             versions = '{versions}';""")
+    return last_month()
+
+
+def last_month():
     return f"{in_days(-in_days(0).day):%Y-%m}"
 
 
@@ -174,13 +182,160 @@ def close_month(office, billing, month):
     billing.examine("statement", TYPED)
     billing.fill({"Customer": "nobody"}, "Filter")
     billing.sees("None.", within="#usage")
-    billing.field("I know").check()
-    billing.press(f"Close {month}")
+    billing.sees_no(f"Close {month}")
+    billing.follow("Preview all customers")
+    billing.sees(f"Billing begins with {month}")
+    agree_to_close(billing, month)
+    billing.press_twice(f"Close {month}")
     billing.go_to("Statements")
     billing.examine("statements", month)
     printed = [office.command("statement", "show", month, it) for it in ["--csv", "--json"]]
     assert billing.download("CSV").read_text().strip() == printed[0]
     assert json.loads(billing.download("JSON").read_text()) == json.loads(printed[1])
+
+
+def agree_to_close(billing, month):
+    billing.field("I know").check()
+    billing.field(f"{month} is the first").check()
+
+
+@pytest.mark.full
+def test_a_stale_page_erases_no_change_of_a_colleague(office, staff):
+    ann, bob = staff("sales", "wide"), staff("sales", "wide")
+    add_from_stale_pages(office, ann, bob)
+    edit_from_stale_pages(ann, bob)
+    code = sell_from_stale_pages(ann, bob)
+    serve_from_stale_pages(office, staff("support", "wide"), staff("support", "wide"), code)
+    bill_from_stale_pages(office, staff("billing", "wide"), staff("billing", "wide"))
+    ann.press_twice("Sign out")
+    ann.sees("You have signed out")
+    ann.page.goto(office.link("sales", office.proxy.url))
+    ann.press_twice("Sign in")
+    ann.sees(Staff.START_PAGE)
+    kinds = collections.Counter(kind for _, kind in office.events())
+    assert {kind: count for kind, count in kinds.items() if count > 1} == {
+        "signed_in": 7,
+        "customer_saved": 3,
+        "installation_changed": 2,
+        "report_file_answered": 2,
+        "flag_cleared": 2,
+    }
+
+
+def both_open(people, path, **fields):
+    for person in people:
+        person.open(path, **fields)
+
+
+def is_stale(person, reason):
+    person.sees(reason, within="#nothing-was-changed")
+
+
+def add_from_stale_pages(office, ann, bob):
+    both_open([ann, bob], "/search")
+    ann.fill({"Customer's name": "Bank"}, "Add the customer")
+    ann.sees("Your change is saved", within="body")
+    bob.fill({"Customer's name": "Bank", "Contact": "Bob"}, "Add the customer")
+    bob.is_rejected("Customer's name", "Bank", "already")
+    both_open([ann, bob], "/customer", id=1)
+    ann.press("Add the installation")
+    ann.sees("Bank, main")
+    bob.press("Add the installation")
+    bob.is_rejected("Installation's name", "main", "already")
+    office.command("customer", "keep", "Group", "--contact", "none")
+
+
+def edit_from_stale_pages(ann, bob):
+    both_open([ann, bob], "/customer", id=1)
+    ann.fill({"Contact": "Eve\n" + TYPED})
+    ann.press_twice("Save")
+    bob.fill({"External id": "CRM-1"}, "Save")
+    is_stale(bob, "The customer has changed")
+    bob.examine("stale-customer", f"Meanwhile, “Contact” was set to “Eve, {TYPED}”")
+    bob.press("Save")
+    bob.sees("Your change is saved", within="body")
+    expect(bob.field("Contact")).to_have_value("Eve\n" + TYPED)
+    expect(bob.field("External id")).to_have_value("CRM-1")
+
+    both_open([ann, bob], "/move", id=1)
+    ann.fill({"Customer's name": "Group"})
+    ann.press_twice("Save")
+    bob.fill({"Installation's name": "east"}, "Save")
+    is_stale(bob, "moved or renamed")
+    bob.press("Save")
+    bob.sees("Group, east")
+
+
+def sell_from_stale_pages(ann, bob):
+    both_open([ann, bob], "/order", id=1, what="new")
+    for person, units in [(ann, 200), (bob, 300)]:
+        fields = {"Order reference": units, "Features": f"asr.tier1 {units}"}
+        person.fill(fields | {"Last day": in_days(40), "Maintenance": in_days(40)}, "Preview")
+        person.sees("The order is not placed yet")
+    ann.press("Place the order")
+    ann.sees("Order 200 is placed")
+    bob.press("Place the order")
+    is_stale(bob, "has changed meanwhile")
+
+    both_open([ann, bob], "/code", id=1)
+    ann.press("Make the code")
+    code = ann.page.locator("pre").inner_text()
+    bob.press("Make the code")
+    is_stale(bob, "A code was made")
+    bob.sees("replaces the unused one")
+    return code
+
+
+def serve_from_stale_pages(office, ann, bob, code):
+    node = office.cluster.nodes[0]
+    bob.open("/installation", id=1)
+    enroll_by_files(ann, node, code)
+    bob.field("Report file").set_input_files(node.folder / "report")
+    bob.press("Answer the report")
+    bob.sees("gets the same reply")
+
+    add_history(office)
+    ann.open("/flags", cluster=office.cluster.id)
+    office.sql("INSERT INTO flags SELECT cluster, 'clone', first_at, last_at FROM flags")
+    bob.open("/flags", cluster=office.cluster.id)
+    for person in [ann, bob]:
+        person.field("The cause").check()
+    ann.press("Clear the flags")
+    is_stale(ann, "The flags have changed")
+    ann.field("The cause").check()
+    ann.press("Clear the flags")
+    ann.sees("Your change is saved", within="body")
+    bob.press("Clear the flags")
+    is_stale(bob, "The flags have changed")
+
+
+def bill_from_stale_pages(office, ann, bob):
+    month = last_month()
+    ann.open("/statement", month=month)
+    office.sql("UPDATE usage SET recognitions = recognitions + 7")
+    bob.open("/statement", month=month)
+    for person in [ann, bob]:
+        agree_to_close(person, month)
+    ann.press(f"Close {month}")
+    is_stale(ann, "The statement has changed")
+    ann.examine("first-statement", "Billing begins")
+    agree_to_close(ann, month)
+    ann.press(f"Close {month}")
+    ann.sees("Closed on")
+    bob.press(f"Close {month}")
+    is_stale(bob, "are closed")
+
+    office.command("customer", "rename", "Group", 'Ärzte "A/B"; C')
+    bob.fill({"Customer": "grou"}, "Filter")
+    bob.sees("Group, east", within="#usage")
+    with bob.page.expect_download() as download:
+        bob.follow("Download CSV")
+    assert download.value.suggested_filename == f"statement-{month}-Ärzte-A-B-C-2.csv"
+    office.command("customer", "rename", "Bank", "Group")
+    bob.fill({"Customer": "Group"}, "Filter")
+    bob.examine("former-name", "was the name of")
+    bob.follow("Ärzte")
+    bob.sees("Group, east", within="#usage")
 
 
 @pytest.mark.full
@@ -259,6 +414,16 @@ def test_an_order_is_placed_once_and_only_as_it_was_shown(bank):
     assert sorted("was placed already" in it for it in answers) == [False, True, True, True]
     assert submit(fewer | {"reference": "stale"}).status == 409
     assert bank.events().count(("sales", "order_placed")) == 1
+
+
+def test_a_form_that_reaches_both_servers_at_once_makes_one_code(bank):
+    cookie, token = bank.session("support")
+    page = bank.request("/code?id=1", Cookie=cookie)
+    form = {name: hidden(page, name) for name in ["id", "nonce", "fingerprint"]}
+    form |= {"token": token, "days": 3}
+    answers = at_both_servers(lambda port: bank.request("/code", form, port=port, Cookie=cookie))
+    assert {it.status for it in answers} == {200} and len({it.text for it in answers}) == 1
+    assert bank.events().count(("support", "code_made")) == 1
 
 
 def test_each_form_needs_its_role(bank):

@@ -1,7 +1,7 @@
 //! Where commands print, and the convention for scripts. Whether a command has changed the database, and its dry run,
 //! come from the database's [`ChangeTrail`].
 
-use std::io::{self, Write};
+use std::io::{self, IsTerminal as _, Write};
 use std::sync::Arc;
 
 use leasehold_help::script::{Code, Effect, SCHEMA_VERSION, say};
@@ -63,6 +63,11 @@ impl Console {
 
     pub(crate) fn is_dry_run(&self) -> bool {
         self.trail.is_dry_run
+    }
+
+    /// Whether a person is there to answer [`confirm`].
+    pub(crate) fn can_ask(&self) -> bool {
+        io::stdin().is_terminal() && io::stderr().is_terminal() && !self.is_json
     }
 
     /// Adds a result to the JSON of a change.
@@ -134,6 +139,14 @@ pub(crate) fn error_code(error: &anyhow::Error) -> Code {
         Some(RejectionKind::Conflict) => Code::Refused,
         None => Code::Failed,
     }
+}
+
+/// Asks at the terminal. Returns whether the answer is yes.
+pub(crate) fn confirm(question: &str) -> io::Result<bool> {
+    write!(io::stderr(), "{question} [y/N] ")?;
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))
 }
 
 pub(crate) fn warn(code: Code, text: &str) {

@@ -79,7 +79,7 @@ impl LicenseNodeDir {
     ) -> anyhow::Result<T> {
         let mut store = self.open_store().await?;
         store.trail.clone_from(&self.trail);
-        let office = Office { store, actor: current_user() };
+        let office = Office { store, actor: current_user(), submission: None };
         let result = work(&office).await;
         office.store.close().await;
         result

@@ -1,7 +1,7 @@
 //! `license-node order place`: reads the order from options and a file, prints its preview, asks for
 //! confirmation on a terminal, and places it. No transaction is open while a person reads.
 
-use std::io::{IsTerminal as _, Write};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::{bail, ensure};
@@ -18,7 +18,7 @@ use leasehold_types::entitlement::Date;
 use leasehold_types::limits::ENTITLEMENT_BYTES_MAX;
 use leasehold_types::names::{FeatureId, SetName};
 
-use super::console::Console;
+use super::console::{Console, confirm};
 
 #[derive(Args)]
 pub(crate) struct OrderOptions {
@@ -93,14 +93,9 @@ pub(super) async fn place(
         out.set_differs(true);
         return Ok(writeln!(out, "nothing was changed, because of --dry-run")?);
     }
-    let has_terminal = std::io::stdin().is_terminal() && stderr.is_terminal();
-    let needs_confirmation = has_terminal && !options.yes && !out.is_json;
+    let needs_confirmation = out.can_ask() && !options.yes;
     if needs_confirmation {
-        write!(stderr, "Place this order? [y/N] ")?;
-        let mut answer = String::new();
-        std::io::stdin().read_line(&mut answer)?;
-        let is_confirmed = ["y", "yes"].contains(&answer.trim().to_lowercase().as_str());
-        ensure!(is_confirmed, "the order was not placed");
+        ensure!(confirm("Place this order?")?, "the order was not placed");
     }
     let fingerprint = needs_confirmation.then_some(preview.fingerprint.as_str());
     let accepts_losses = needs_confirmation || options.accept_losses;

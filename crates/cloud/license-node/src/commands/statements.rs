@@ -3,19 +3,19 @@
 use std::io::{self, BufWriter, Write};
 use std::path::PathBuf;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
 use leasehold_help::script::{Code, Effect, say};
 use leasehold_office::billing::by_set::{SetRow, UNDELIVERED_NOTE};
 use leasehold_office::billing::csv::write_csv;
-use leasehold_office::billing::{Statement, UnreportedCluster};
-use leasehold_office::calendar::Month;
+use leasehold_office::billing::{Statement, UnreportedCluster, first_month_warning};
+use leasehold_office::calendar::{Month, today};
 use leasehold_office::file;
 use leasehold_office::operations::Office;
 use leasehold_office::text::join;
 use serde::Serialize;
 
-use super::console::Console;
+use super::console::{Console, confirm, warn};
 use super::listing::{ListOptions, Listing};
 
 #[derive(Subcommand)]
@@ -25,6 +25,9 @@ pub(crate) enum StatementCommand {
     Close {
         /// The month after the newest statement, such as 2027-01.
         month: Month,
+        /// Doesn't ask before the first statement is closed. Only a terminal is asked.
+        #[arg(long)]
+        yes: bool,
         #[command(flatten)]
         format: StatementFormat,
     },
@@ -77,8 +80,9 @@ pub(super) async fn run(
     out: &mut Console,
 ) -> anyhow::Result<()> {
     match command {
-        StatementCommand::Close { month, format } => {
-            let is_closed = office.statements().await?.iter().any(|closed| closed.month == *month);
+        StatementCommand::Close { month, yes, format } => {
+            let summaries = office.statements().await?;
+            let is_closed = summaries.iter().any(|closed| closed.month == *month);
             out.set_differs(!is_closed);
             let statement = if is_closed {
                 say(Code::Note, &format!("unchanged: {month} is closed already"));
@@ -86,6 +90,10 @@ pub(super) async fn run(
             } else if out.is_dry_run() {
                 office.preview_statement(*month).await?
             } else {
+                if summaries.is_empty() && month.last_day < today()? && out.can_ask() && !yes {
+                    warn(Code::Risk, &first_month_warning(*month));
+                    ensure!(confirm(&format!("Close {month}?"))?, "{month} was not closed");
+                }
                 office.close_statement(*month).await?
             };
             format.write(&statement, Some(out.effect()), out)

@@ -68,7 +68,7 @@ impl Portal {
     }
 
     fn office(&self, actor: impl Into<String>) -> Office {
-        Office { store: self.store.clone(), actor: actor.into() }
+        Office { store: self.store.clone(), actor: actor.into(), submission: None }
     }
 }
 

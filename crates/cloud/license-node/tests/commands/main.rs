@@ -3,6 +3,7 @@
 //! * `business`: orders, backups, restores, key rotation and the server.
 //! * `calendar`: the date arithmetic that license terms rely on.
 //! * `flow`: the offline commands `keygen`, `sign` and `show`.
+//! * `forms`: the forms of the pages, sent twice or from a stale page.
 //! * `mistakes`: commands with the wrong user, file or cluster.
 //! * `office`: names, support, events, statements, legacy installations and offline keys.
 //! * `postgres`: moves, backups and outages of PostgreSQL.
@@ -11,6 +12,7 @@ mod business;
 mod calendar;
 mod fixture;
 mod flow;
+mod forms;
 mod mistakes;
 mod office;
 mod postgres;

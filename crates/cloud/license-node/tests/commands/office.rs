@@ -9,22 +9,26 @@ use serde_json::Value;
 
 use crate::fixture::{TestLicenseNode, new_postgres_database};
 
+const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../tests/releases");
+
 impl TestLicenseNode {
     /// The folder of each release, with two customers and their usage.
     pub(crate) fn of_releases() -> impl Iterator<Item = Self> {
-        let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/releases");
-        fs::read_dir(releases).expect("the releases").flatten().map(|release| {
-            let node = Self(tempfile::tempdir().expect("a temporary folder"));
-            let archive = release.path().join("data.tar.gz");
-            node.shell(&format!(
-                "tar -xf '{}' license-node; mv license-node office",
-                archive.display()
-            ));
-            if let Some(url) = new_postgres_database() {
-                node.run(&["move", "--to", &url]);
-            }
-            node
-        })
+        let releases = fs::read_dir(RELEASES).expect("the releases");
+        releases.flatten().map(|release| Self::of_release(release.file_name()))
+    }
+
+    pub(crate) fn of_release(name: impl AsRef<Path>) -> Self {
+        let node = Self(tempfile::tempdir().expect("a temporary folder"));
+        let archive = Path::new(RELEASES).join(name).join("data.tar.gz");
+        node.shell(&format!(
+            "tar -xf '{}' license-node; mv license-node office",
+            archive.display()
+        ));
+        if let Some(url) = new_postgres_database() {
+            node.run(&["move", "--to", &url]);
+        }
+        node
     }
 }
 

@@ -82,6 +82,12 @@ pub enum Period {
 }
 
 impl Statement {
+    /// Whom the rows of all tables are about, with repetitions.
+    pub(crate) fn accounts(&self) -> impl Iterator<Item = &Account> {
+        let rows = self.rows.iter().chain(self.sets.iter().map(|row| &row.work));
+        rows.map(|row| &row.account).chain(self.unreported.iter().map(|row| &row.account))
+    }
+
     /// Only the rows of these clusters, which `customer` has.
     #[must_use]
     pub fn part(&self, customer: &str, clusters: &BTreeSet<String>) -> Self {
@@ -99,6 +105,14 @@ impl Statement {
             ..*self
         }
     }
+}
+
+/// What follows if `month` is the first one that is closed.
+pub fn first_month_warning(month: Month) -> String {
+    format!(
+        "billing begins with {month}: this statement bills all older usage, no earlier month can \
+         be closed afterwards, and each later month must be closed in turn"
+    )
 }
 
 impl StatementRow {

@@ -8,6 +8,7 @@ use leasehold_types::exchange::{BackupUse, PublicKey, ReportedHolder};
 use leasehold_types::names::{ClusterId, Series};
 
 use super::Office;
+use super::submission::fingerprint;
 use crate::calendar::timestamp;
 use crate::contracts::issuer::OrderChange;
 use crate::event::{Activity, AsText, ClusterFlag};
@@ -225,7 +226,14 @@ impl Office {
     /// Returns the serial of the entitlement that the cluster gets for that reason, if any.
     pub async fn reconcile(&self, cluster: ClusterId) -> anyhow::Result<Option<u64>> {
         let mut transaction = self.write().await?;
+        if self.first_result(&mut transaction).await?.is_some() {
+            return Ok(None);
+        }
         let cluster = clusters::get(&mut transaction, cluster).await?;
+        self.check_shown(
+            &flags_fingerprint(&mut transaction, cluster.id).await?,
+            "the flags have changed since you opened the form",
+        )?;
         let Installation { id, serial, .. } =
             sales::installation(&mut transaction, cluster.installation).await?;
         let flags = flags::of_cluster(&mut transaction, cluster.id).await?;
@@ -251,7 +259,7 @@ impl Office {
         for flag in flags {
             flags::clear(&mut transaction, &cluster, flag).await?;
         }
-        transaction.commit().await?;
+        self.commit(transaction).await?;
         Ok(new_serial)
     }
 
@@ -299,6 +307,14 @@ impl Office {
         events::record(&mut transaction, installation, &event).await?;
         transaction.commit().await
     }
+}
+
+/// What a form for [`Office::reconcile`] has shown.
+pub async fn flags_fingerprint(
+    connection: &mut Connection,
+    cluster: ClusterId,
+) -> anyhow::Result<String> {
+    fingerprint(&flags::with_times(connection, cluster).await?)
 }
 
 /// Fails if the installation's cluster has reported since the unknown cluster `successor` appeared.

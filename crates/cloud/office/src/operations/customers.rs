@@ -1,24 +1,25 @@
 //! Operations on customers, their installations, and activation codes.
 
-use anyhow::{bail, ensure};
+use anyhow::{Context as _, bail, ensure};
 use leasehold_types::exchange::ActivationCode;
 use leasehold_types::names::ClusterId;
 
 use super::Office;
 use super::orders::{OrderRequest, store_order};
+use super::submission::fingerprint;
 use crate::calendar::today;
 use crate::contracts::effects::describe_new_features;
 use crate::contracts::issuer::apply_order;
 use crate::event::Activity;
 use crate::paging::{ListPage, PageRequest};
+use crate::rejection::RejectionKind::Conflict;
 use crate::rejection::{Rejecting as _, Rejection};
 use crate::store::clusters::{self, ClusterRecord};
 use crate::store::codes::{self, CodeKind};
-use crate::store::events;
-use crate::store::owners;
 use crate::store::sales::{
     self, Customer, CustomerFilter, CustomerKey, Installation, InstallationFilter,
 };
+use crate::store::{Connection, events, owners};
 use crate::text::{check_contact, check_name, quoted};
 
 /// A new activation code. The database has only its digest, so it can't be shown again.
@@ -65,10 +66,13 @@ impl Office {
     ) -> anyhow::Result<Customer> {
         check_customer(Some(name), Some(contact), external_id)?;
         let mut transaction = self.write().await?;
+        if self.first_result(&mut transaction).await?.is_some() {
+            return sales::customer(&mut transaction, CustomerKey::Name(name)).await;
+        }
         sales::check_customer_name_is_free(&mut transaction, name).await?;
         let customer =
             sales::upsert_linked_customer(&mut transaction, name, contact, external_id).await?;
-        transaction.commit().await?;
+        self.commit(transaction).await?;
         Ok(customer)
     }
 
@@ -82,6 +86,13 @@ impl Office {
         check_customer(change.name.as_deref(), change.contact.as_deref(), external_id.flatten())?;
         let mut transaction = self.write().await?;
         let old = sales::customer(&mut transaction, CustomerKey::Id(id)).await?;
+        if self.first_result(&mut transaction).await?.is_some() {
+            return Ok(old);
+        }
+        self.check_shown(
+            &old.fingerprint()?,
+            "the customer has changed since you opened the form",
+        )?;
         let name = change.name.as_deref().unwrap_or(&old.name);
         let contact = change.contact.as_deref().unwrap_or(&old.contact);
         let external_id = external_id.unwrap_or(old.external_id.as_deref());
@@ -92,7 +103,7 @@ impl Office {
             sales::upsert_linked_customer(&mut transaction, name, contact, external_id).await?;
         }
         let customer = sales::customer(&mut transaction, CustomerKey::Id(id)).await?;
-        transaction.commit().await?;
+        self.commit(transaction).await?;
         Ok(customer)
     }
 
@@ -153,6 +164,10 @@ impl Office {
         check_name("the installation's name", name).rejecting("name")?;
         let reference = legacy.map(OrderRequest::checked_reference).transpose()?;
         let mut transaction = self.write().await?;
+        if let Some(first) = self.first_result(&mut transaction).await? {
+            let id = first.installation.context("the event names no installation")?;
+            return sales::installation(&mut transaction, id).await;
+        }
         let customer = sales::customer(&mut transaction, customer).await?;
         let id =
             sales::add_installation(&mut transaction, &customer.name, name, reference, today()?)
@@ -161,7 +176,7 @@ impl Office {
             store_order(&mut transaction, id, order).await?;
         }
         let installation = sales::installation(&mut transaction, id).await?;
-        transaction.commit().await?;
+        self.commit(transaction).await?;
         Ok(installation)
     }
 
@@ -176,6 +191,11 @@ impl Office {
             .rejecting("name")?;
         let mut transaction = self.write().await?;
         let old = sales::installation(&mut transaction, id).await?;
+        if self.first_result(&mut transaction).await?.is_some() {
+            return Ok(old);
+        }
+        let message = "the installation was moved or renamed since you opened the form";
+        self.check_shown(&old.names_fingerprint()?, message)?;
         let customer =
             sales::customer(&mut transaction, customer.unwrap_or(CustomerKey::Id(old.customer_id)))
                 .await?;
@@ -184,7 +204,7 @@ impl Office {
             owners::change(&mut transaction, &old, &customer, name).await?;
         }
         let installation = sales::installation(&mut transaction, id).await?;
-        transaction.commit().await?;
+        self.commit(transaction).await?;
         Ok(installation)
     }
 
@@ -266,19 +286,56 @@ impl Office {
         let mut transaction = self.write().await?;
         let installation = sales::installation(&mut transaction, installation).await?;
         let earlier = codes::valid(&mut transaction, installation.id).await?;
-        let code = codes::generate(&mut transaction, installation.id, kind).await?;
         let clusters = clusters::of_installation(&mut transaction, installation.id).await?;
-        transaction.commit().await?;
+        let is_spare = kind == CodeKind::Spare;
+        let is_repeat = self.first_result(&mut transaction).await?.is_some();
+        let code = if is_repeat {
+            let message = "the code from this form is used, expired or replaced";
+            let code = self.first_code(&mut transaction).await?;
+            code.ok_or_else(|| Conflict.of("fingerprint", message))?
+        } else {
+            self.check_shown(
+                &codes_fingerprint(&mut transaction, installation.id, is_spare).await?,
+                "a code was made, or a cluster has enrolled, since you opened the form",
+            )?;
+            let code = self.new_code()?;
+            codes::add(&mut transaction, installation.id, kind, &code).await?;
+            code
+        };
+        self.commit(transaction).await?;
         Ok(IssuedCode {
             code,
             installation,
             endangered_cluster: clusters.into_iter().find(|cluster| !cluster.is_retired),
-            voids_earlier_code: earlier
-                .iter()
-                .any(|code| code.is_spare == (kind == CodeKind::Spare)),
+            voids_earlier_code: !is_repeat && earlier.iter().any(|code| code.is_spare == is_spare),
             had_spare_code: earlier.iter().any(|code| code.is_spare),
         })
     }
+}
+
+impl Customer {
+    /// What a form for [`Office::change_customer`] has shown.
+    pub fn fingerprint(&self) -> anyhow::Result<String> {
+        fingerprint(self)
+    }
+}
+
+impl Installation {
+    /// What a form for [`Office::change_installation`] has shown.
+    pub fn names_fingerprint(&self) -> anyhow::Result<String> {
+        fingerprint(&(self.customer_id, &self.customer, &self.name))
+    }
+}
+
+/// What a form for [`Office::issue_code`] has shown: the code and the cluster that a new code replaces.
+pub async fn codes_fingerprint(
+    connection: &mut Connection,
+    installation: i64,
+    is_spare: bool,
+) -> anyhow::Result<String> {
+    let cluster = sales::installation(connection, installation).await?.cluster;
+    let count = codes::count(connection, installation, is_spare).await?;
+    fingerprint(&(cluster.map(|id| id.to_string()), count))
 }
 
 /// Checks the values that are given.

@@ -12,6 +12,7 @@
 //! | [`overview`] | all that a support call needs |
 //! | `people`, `report_files` | who may use the pages, and what they have uploaded |
 //! | [`statements`] | closing a month |
+//! | [`submission`] | forms that are sent twice, or from a stale page |
 //! | [`tokens`] | the tokens of the API |
 
 pub mod clusters;
@@ -22,8 +23,10 @@ mod paid_twice;
 mod people;
 mod report_files;
 pub mod statements;
+pub mod submission;
 pub mod tokens;
 
+use self::submission::Submission;
 use crate::store::events::{self, EventFilter, EventRecord};
 use crate::store::{VendorDatabase, WriteTransaction};
 
@@ -32,6 +35,8 @@ pub struct Office {
     pub store: VendorDatabase,
     /// The name under which the audit trail lists the changes.
     pub actor: String,
+    /// The form that asks for the change. Commands and the API have none.
+    pub submission: Option<Submission>,
 }
 
 impl Office {

@@ -10,10 +10,10 @@ use leasehold_types::entitlement::{Date, Entitlement, InvalidEntitlement, Licens
 use leasehold_types::exchange::ActivationCode;
 use leasehold_types::limits::ENTITLEMENT_BYTES_MAX;
 use leasehold_types::names::{ClusterId, FeatureId};
-use sha2::{Digest as _, Sha256};
 
 use super::Office;
 use super::paid_twice::order_warnings;
+use super::submission::fingerprint;
 use crate::calendar::today;
 use crate::contracts::effects::{
     describe_new_features, describe_other_changes, maintenance_losses, renewal_losses, unit_changes,
@@ -75,7 +75,7 @@ pub enum Delivery {
     Reconciliation(ClusterId),
     Enrollment,
     /// A legacy installation never changes. A new cluster gets the order, with this code.
-    /// A repeated order lacks the code, because codes are not stored.
+    /// A repeated order has the code only if the same form has made it, because codes are not stored.
     Migration(Option<ActivationCode>),
 }
 
@@ -133,7 +133,10 @@ impl Office {
             && let Some((delivery, cluster)) = &first.delivery
         {
             request.check_repeats(installation, &first)?;
-            let delivery = Delivery::from_parts(delivery, *cluster)?;
+            let mut delivery = Delivery::from_parts(delivery, *cluster)?;
+            if let Delivery::Migration(code) = &mut delivery {
+                *code = self.first_code(&mut transaction).await?;
+            }
             return Ok(PlacedOrder {
                 serial: first.serial,
                 delivery,
@@ -149,7 +152,7 @@ impl Office {
             // The end also reaches a retired cluster.
             delivery_to(&mut transaction, plan.installation.cluster).await?
         } else {
-            arrange_delivery(&mut transaction, &plan.installation).await?
+            arrange_delivery(&mut transaction, &plan.installation, self.new_code()?).await?
         };
         sales::set_delivery(&mut transaction, reference, delivery.to_parts()).await?;
         transaction.commit().await?;
@@ -371,10 +374,11 @@ async fn check_cluster_reads(
 async fn arrange_delivery(
     transaction: &mut WriteTransaction,
     installation: &Installation,
+    code: ActivationCode,
 ) -> anyhow::Result<Delivery> {
     if installation.legacy.is_some() {
         let kind = CodeKind::Ordinary { valid_days: DEFAULT_VALID_DAYS };
-        let code = codes::generate(transaction, installation.id, kind).await?;
+        codes::add(transaction, installation.id, kind, &code).await?;
         return Ok(Delivery::Migration(Some(code)));
     }
     let clusters = clusters::of_installation(transaction, installation.id).await?;
@@ -423,7 +427,7 @@ impl OrderPlan {
     fn fingerprint(&self) -> anyhow::Result<String> {
         let Self { installation, before, after, contact_days_after, .. } = self;
         let terms = (installation.id, before, installation.contact_days, after, contact_days_after);
-        Ok(hex::encode(Sha256::digest(serde_json::to_vec(&terms)?)))
+        fingerprint(&terms)
     }
 
     fn losses(&self) -> Vec<String> {

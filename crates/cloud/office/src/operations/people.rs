@@ -5,6 +5,7 @@ use anyhow::{Context, ensure};
 use super::Office;
 use crate::access::StaffRole;
 use crate::event::Activity;
+use crate::keys::random_bytes;
 use crate::store::people::{self, Person, SignInKind};
 use crate::store::{Connection, SERVER_ACTOR, events};
 use crate::text::{check_name, quoted};
@@ -52,24 +53,22 @@ impl Office {
     pub async fn make_link(&self, name: &str) -> anyhow::Result<String> {
         let mut transaction = self.write().await?;
         let person = known_name(&mut transaction, name).await?;
-        let secret = people::add_sign_in(&mut transaction, SignInKind::Link, &person).await?;
+        let secret = hex::encode(random_bytes()?);
+        people::add_sign_in(&mut transaction, SignInKind::Link, &person, &secret).await?;
         events::record(&mut transaction, None, &Activity::LinkMade { person }).await?;
         transaction.commit().await?;
         Ok(secret)
     }
 
-    /// Trades the actor's link for the secret of a session. Returns `None` if another request has
-    /// used the link first.
-    pub async fn sign_in(&self, link: &str) -> anyhow::Result<Option<String>> {
+    /// Trades the actor's link for a session, unless another request has used the link first.
+    pub async fn sign_in(&self, link: &str, session: &str) -> anyhow::Result<()> {
         let mut transaction = self.write().await?;
-        if !people::end_sign_in(&mut transaction, link).await? {
-            return Ok(None);
+        if people::end_sign_in(&mut transaction, link).await? {
+            people::add_sign_in(&mut transaction, SignInKind::Session, &self.actor, session)
+                .await?;
+            events::record(&mut transaction, None, &Activity::SignedIn {}).await?;
         }
-        let session =
-            people::add_sign_in(&mut transaction, SignInKind::Session, &self.actor).await?;
-        events::record(&mut transaction, None, &Activity::SignedIn {}).await?;
-        transaction.commit().await?;
-        Ok(Some(session))
+        transaction.commit().await
     }
 
     pub async fn sign_out(&self, session: &str) -> anyhow::Result<()> {

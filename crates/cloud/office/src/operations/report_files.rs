@@ -9,21 +9,25 @@ use crate::store::{clusters, events};
 
 impl Office {
     /// Records that the actor gets the reply to a report. Returns the cluster's installation, unless
-    /// its enrollment was refused.
+    /// its enrollment was refused, and the outcome of the first time that the form was sent.
     pub async fn record_report_file(
         &self,
         cluster: ClusterId,
         outcome: &'static str,
-    ) -> anyhow::Result<Option<Installation>> {
+    ) -> anyhow::Result<(Option<Installation>, String)> {
         let mut transaction = self.write().await?;
         let id = clusters::find(&mut transaction, cluster).await?.map(|found| found.installation);
-        let event = Activity::ReportFileAnswered { cluster: AsText(cluster), outcome };
-        events::record(&mut transaction, id, &event).await?;
         let installation = match id {
             Some(id) => Some(sales::installation(&mut transaction, id).await?),
             None => None,
         };
-        transaction.commit().await?;
-        Ok(installation)
+        if let Some(first) = self.first_result(&mut transaction).await? {
+            let outcome = first.details["outcome"].as_str().unwrap_or(outcome);
+            return Ok((installation, outcome.to_owned()));
+        }
+        let event = Activity::ReportFileAnswered { cluster: AsText(cluster), outcome };
+        events::record(&mut transaction, id, &event).await?;
+        self.commit(transaction).await?;
+        Ok((installation, outcome.to_owned()))
     }
 }

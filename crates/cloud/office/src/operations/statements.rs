@@ -3,17 +3,22 @@
 //! A statement is computed from a snapshot, without the write lock. Usage that arrives meanwhile is
 //! in the next statement, like any other late usage.
 
+use std::collections::BTreeSet;
+
 use anyhow::{bail, ensure};
 
 use super::Office;
 use super::clusters::{ListedCluster, list_clusters};
 use super::paid_twice::{earliest_s, mark_undelivered_days};
+use super::submission::fingerprint;
 use crate::billing::{Account, Statement, UnreportedCluster};
 use crate::calendar::{Month, day_of, now_s, timestamp, today};
 use crate::event::Activity;
 use crate::rejection::RejectionKind::{Conflict, NotFound};
 use crate::store::statements::{self, BilledUsage, EncodedStatement, StatementSummary};
-use crate::store::{Connection, deliveries, events, owners, sales, set_usage, suspension, usage};
+use crate::store::{
+    Connection, deliveries, events, owners, sales, search, set_usage, suspension, usage,
+};
 
 impl Office {
     pub async fn statements(&self) -> anyhow::Result<Vec<StatementSummary>> {
@@ -43,9 +48,40 @@ impl Office {
     ) -> anyhow::Result<Statement> {
         let mut snapshot = self.store.read().await?;
         // The customer may have been renamed since, so its clusters select the rows.
-        let id = sales::customer(&mut snapshot, sales::CustomerKey::Name(name)).await?.id;
-        let clusters = owners::clusters_in(&mut snapshot, id, statement.month).await?;
+        let clusters = match sales::customer(&mut snapshot, sales::CustomerKey::Name(name)).await {
+            Ok(customer) => {
+                owners::clusters_in(&mut snapshot, customer.id, statement.month).await?
+            }
+            Err(error) => {
+                let named = statement.accounts().filter(|account| account.customer == name);
+                let clusters: BTreeSet<_> = named.map(|account| account.cluster.clone()).collect();
+                ensure!(!clusters.is_empty(), error);
+                clusters
+            }
+        };
         Ok(statement.part(name, &clusters))
+    }
+
+    /// Today's names of the customers that a search for `text` finds, or whose name in the statement
+    /// contains it. If `text` is a whole name, today or in the statement, only that name counts.
+    pub async fn find_customers(
+        &self,
+        statement: &Statement,
+        text: &str,
+    ) -> anyhow::Result<BTreeSet<String>> {
+        let mut snapshot = self.store.read().await?;
+        let owners = owners::names_in(&mut snapshot, statement.month).await?;
+        let owner = |account: &Account| owners.get(&account.cluster).cloned();
+        let mut found = search::customer_names(&mut snapshot, text).await?;
+        let named = statement.accounts().filter(|account| account.customer == text);
+        let exact: BTreeSet<_> = named.filter_map(owner).chain(found.take(text)).collect();
+        if !exact.is_empty() {
+            return Ok(exact);
+        }
+        let part = text.to_lowercase();
+        let is_similar = |account: &&Account| account.customer.to_lowercase().contains(&part);
+        found.extend(statement.accounts().filter(is_similar).filter_map(owner));
+        Ok(found)
     }
 
     /// Returns the statement that closing `month` would give now, even before the month has ended.
@@ -55,6 +91,15 @@ impl Office {
     }
 
     pub async fn close_statement(&self, month: Month) -> anyhow::Result<Statement> {
+        let result = self.close_open_month(month).await;
+        // A repeat finds the month closed. Only then is the event of the first request sure to exist.
+        if result.is_err() && self.first_result(&mut *self.store.read().await?).await?.is_some() {
+            return self.statement(month, None).await;
+        }
+        result
+    }
+
+    async fn close_open_month(&self, month: Month) -> anyhow::Result<Statement> {
         ensure!(
             today()? > month.last_day,
             Conflict.of("month", format!("{month} has not ended yet (UTC), so it can't be closed"))
@@ -64,6 +109,10 @@ impl Office {
             Conflict.of("month", format!("no month can be closed, because {}", suspension::NOTICE))
         );
         let (statement, billed) = compute(&mut *self.store.read().await?, month).await?;
+        self.check_shown(
+            &statement.fingerprint()?,
+            "the statement has changed since you opened its preview: check it, and close it again",
+        )?;
         let event = Activity::StatementClosed { month, imported: false };
         self.store_statement(&statement, billed, &event).await?;
         Ok(statement)
@@ -99,7 +148,14 @@ impl Office {
         check_continues(&mut transaction, statement).await?;
         statements::add(&mut transaction, encoded).await?;
         events::record(&mut transaction, None, event).await?;
-        transaction.commit().await
+        self.commit(transaction).await
+    }
+}
+
+impl Statement {
+    /// What a form for [`Office::close_statement`] has shown. A report that bills nothing keeps it.
+    pub fn fingerprint(&self) -> anyhow::Result<String> {
+        fingerprint(&(self.month, self.previous, &self.rows, &self.sets))
     }
 }
 

@@ -13,7 +13,6 @@ use sqlx::Row as _;
 use super::{Connection, Row, WriteTransaction, events};
 use crate::calendar::{DAY_S, now_s, timestamp};
 use crate::event::{Activity, CodeRefusal};
-use crate::keys;
 
 pub const DEFAULT_VALID_DAYS: u16 = 30;
 
@@ -37,15 +36,14 @@ pub struct CodeRecord {
     pub(crate) refusal: Option<CodeRefusal>,
 }
 
-/// Makes a code, and voids the installation's earlier codes of this kind. So the staff can revoke a
+/// Stores a code, and voids the installation's earlier codes of this kind. So the staff can revoke a
 /// leaked code by making a new one.
-pub async fn generate(
+pub(crate) async fn add(
     transaction: &mut WriteTransaction,
     installation: i64,
     kind: CodeKind,
-) -> anyhow::Result<ActivationCode> {
-    let random = keys::random_bytes()?;
-    let code = ActivationCode::from_random_bytes(std::array::from_fn(|index| random[index]));
+    code: &ActivationCode,
+) -> anyhow::Result<()> {
     let (spare, expires_at) = match kind {
         CodeKind::Ordinary { valid_days } => (false, now_s() + i64::from(valid_days) * DAY_S),
         CodeKind::Spare => (true, i64::MAX),
@@ -63,8 +61,18 @@ pub async fn generate(
     .bind(now_s())
     .bind(i64::from(spare));
     insert.execute(&mut **transaction).await?;
-    events::record(transaction, Some(installation), &Activity::CodeMade { spare }).await?;
-    Ok(code)
+    events::record(transaction, Some(installation), &Activity::CodeMade { spare }).await
+}
+
+/// How many codes of one kind an installation has ever had.
+pub(crate) async fn count(
+    connection: &mut Connection,
+    installation: i64,
+    is_spare: bool,
+) -> anyhow::Result<i64> {
+    let query =
+        sqlx::query_scalar("SELECT count(*) FROM codes WHERE installation = $1 AND is_spare = $2");
+    Ok(query.bind(installation).bind(i64::from(is_spare)).fetch_one(connection).await?)
 }
 
 pub async fn find(

@@ -110,6 +110,29 @@ pub(crate) async fn has_happened(
     Ok(query.fetch_optional(connection).await?.is_some())
 }
 
+pub(crate) async fn find(
+    connection: &mut Connection,
+    key: &str,
+) -> anyhow::Result<Option<EventRecord>> {
+    let query = sqlx::query(AssertSqlSafe(format!("{SELECT_EVENTS} WHERE key = $1"))).bind(key);
+    query.fetch_optional(connection).await?.as_ref().map(event_from_row).transpose()
+}
+
+/// Replaces the random key of the transaction's last event, if it has recorded any. That event has
+/// the highest number, because the transaction holds the write lock.
+pub(crate) async fn set_last_key(
+    transaction: &mut WriteTransaction,
+    key: &str,
+) -> anyhow::Result<()> {
+    if !transaction.summaries.is_empty() {
+        let update = sqlx::query(
+            "UPDATE events SET key = $1 WHERE number = (SELECT max(number) FROM events)",
+        );
+        update.bind(key).execute(&mut **transaction).await?;
+    }
+    Ok(())
+}
+
 pub async fn exists(connection: &mut Connection, key: &str) -> anyhow::Result<bool> {
     let query = sqlx::query("SELECT number FROM events WHERE key = $1").bind(key);
     Ok(query.fetch_optional(connection).await?.is_some())

@@ -51,6 +51,15 @@ pub async fn of_cluster(
     Ok(names.iter().filter_map(|name| ClusterFlag::from_name(name)).collect())
 }
 
+/// The kinds of a cluster's flags, each with the time at which it was raised.
+pub(crate) async fn with_times(
+    connection: &mut Connection,
+    cluster: ClusterId,
+) -> anyhow::Result<Vec<(String, i64)>> {
+    let query = sqlx::query_as("SELECT kind, first_at FROM flags WHERE cluster = $1 ORDER BY kind");
+    Ok(query.bind(cluster.to_string()).fetch_all(connection).await?)
+}
+
 pub async fn count_clusters(connection: &mut Connection) -> anyhow::Result<i64> {
     Ok(sqlx::query_scalar("SELECT count(DISTINCT cluster) FROM flags")
         .fetch_one(connection)

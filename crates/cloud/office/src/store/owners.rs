@@ -1,8 +1,9 @@
 //! Moves and renames installations. A customer's part of a closed statement stays as it was closed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
+use sqlx::AssertSqlSafe;
 
 use super::sales::{Customer, Installation};
 use super::{Connection, WriteTransaction, events, statements};
@@ -46,23 +47,34 @@ pub(crate) async fn change(
     events::record(transaction, Some(installation.id), &event).await
 }
 
+/// The number of the customer that an installation had when the month `$1` was closed.
+const OWNER: &str = "coalesce((SELECT former.customer FROM former_owners AS former \
+     WHERE former.installation = installations.id AND last_month >= $1 \
+     ORDER BY last_month LIMIT 1), installations.customer)";
+
 /// The ids of the clusters that the customer had when `month` was closed.
 pub(crate) async fn clusters_in(
     connection: &mut Connection,
     customer: i64,
     month: Month,
 ) -> anyhow::Result<BTreeSet<String>> {
-    let query = sqlx::query_scalar(
+    let query = sqlx::query_scalar(AssertSqlSafe(format!(
         "SELECT clusters.id FROM clusters JOIN installations ON installations.id = installation \
-         WHERE $1 = coalesce((SELECT former.customer FROM former_owners AS former \
-         WHERE former.installation = installations.id AND last_month >= $2 \
-         ORDER BY last_month LIMIT 1), installations.customer)",
-    );
-    Ok(query
-        .bind(customer)
-        .bind(month.to_string())
-        .fetch_all(connection)
-        .await?
-        .into_iter()
-        .collect())
+         WHERE $2 = {OWNER}"
+    )));
+    let ids = query.bind(month.to_string()).bind(customer).fetch_all(connection).await?;
+    Ok(ids.into_iter().collect())
+}
+
+/// For each cluster's id, today's name of the customer that had it when `month` was closed.
+pub(crate) async fn names_in(
+    connection: &mut Connection,
+    month: Month,
+) -> anyhow::Result<BTreeMap<String, String>> {
+    let query = sqlx::query_as(AssertSqlSafe(format!(
+        "SELECT clusters.id, customers.name FROM clusters \
+         JOIN installations ON installations.id = installation \
+         JOIN customers ON customers.id = {OWNER}"
+    )));
+    Ok(query.bind(month.to_string()).fetch_all(connection).await?.into_iter().collect())
 }

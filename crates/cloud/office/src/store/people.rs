@@ -85,19 +85,19 @@ pub async fn find(connection: &mut Connection, name: &str) -> anyhow::Result<Opt
     query.fetch_optional(connection).await?.as_ref().map(person_from_row).transpose()
 }
 
-/// Returns the secret of a new link or session, and deletes those that have expired.
+/// Stores a new link or session, and deletes those that have expired.
 pub(crate) async fn add_sign_in(
     transaction: &mut WriteTransaction,
     kind: SignInKind,
     person: &str,
-) -> anyhow::Result<String> {
+    secret: &str,
+) -> anyhow::Result<()> {
     let delete = sqlx::query("DELETE FROM sign_ins WHERE expires_at <= $1").bind(now_s());
     delete.execute(&mut **transaction).await?;
-    let secret = hex::encode(keys::random_bytes()?);
-    let insert = sqlx::query("INSERT INTO sign_ins VALUES ($1, $2, $3, $4)").bind(digest(&secret));
+    let insert = sqlx::query("INSERT INTO sign_ins VALUES ($1, $2, $3, $4)").bind(digest(secret));
     let insert = insert.bind(kind.as_str()).bind(person).bind(now_s() + kind.lifetime_s());
     insert.execute(&mut **transaction).await?;
-    Ok(secret)
+    Ok(())
 }
 
 /// Returns the holder of a valid link or session, with a CSRF token that belongs to this secret.

@@ -96,6 +96,36 @@ pub async fn find(
     if text.is_empty() {
         return fetch_page(connection, select_hits("ORDER BY"), &[], offset, hit_from_row).await;
     }
+    let Condition { matches, exact, values } = condition(text);
+    let sql =
+        select_hits(&format!("WHERE {matches} ORDER BY CASE WHEN {exact} THEN 0 ELSE 1 END,"));
+    fetch_page(connection, sql, &values, offset, hit_from_row).await
+}
+
+/// The names of the customers on all pages of [`find`].
+pub(crate) async fn customer_names(
+    connection: &mut Connection,
+    text: &str,
+) -> anyhow::Result<BTreeSet<String>> {
+    let Condition { matches, values, .. } = condition(text);
+    let mut query = sqlx::query_scalar(AssertSqlSafe(format!(
+        "SELECT DISTINCT customers.name FROM customers \
+         LEFT JOIN installations ON installations.customer = customers.id WHERE {matches}"
+    )));
+    for value in values {
+        query = query.bind(value);
+    }
+    Ok(query.fetch_all(connection).await?.into_iter().collect())
+}
+
+/// A search in SQL, and the values of its parameters.
+struct Condition {
+    matches: String,
+    exact: String,
+    values: Vec<String>,
+}
+
+fn condition(text: &str) -> Condition {
     let number: i64 = text.parse().unwrap_or(0);
     let mut exact = format!(
         "installations.id = {number} OR external_id = $1 OR legacy = $1 \
@@ -111,9 +141,7 @@ pub async fn find(
         values.push(pattern);
         matches += &format!(" OR lower(customers.name) LIKE ${} ESCAPE '!'", values.len());
     }
-    let sql =
-        select_hits(&format!("WHERE {matches} ORDER BY CASE WHEN {exact} THEN 0 ELSE 1 END,"));
-    fetch_page(connection, sql, &values, offset, hit_from_row).await
+    Condition { matches, exact, values }
 }
 
 pub async fn of_customer(
@@ -261,12 +289,6 @@ pub async fn contract_ends(
     };
     let page = fetch_page(connection, sql, &[], 0, from_row).await?;
     Ok(OffsetPage { next: page.next.map(|rows| offset + rows), ..page })
-}
-
-/// How many codes an installation has ever had.
-pub async fn count_codes(connection: &mut Connection, installation: i64) -> anyhow::Result<i64> {
-    let query = sqlx::query_scalar("SELECT count(*) FROM codes WHERE installation = $1");
-    Ok(query.bind(installation).fetch_one(connection).await?)
 }
 
 /// `sql` may contain numbers and dates, but all text of users must be in `values`.

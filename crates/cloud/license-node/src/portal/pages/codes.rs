@@ -2,11 +2,10 @@
 //! that shows it.
 
 use leasehold_office::access::Permission::MakeCodes;
+use leasehold_office::operations::customers::codes_fingerprint;
 use leasehold_office::operations::overview::InstallationOverview;
-use leasehold_office::rejection::RejectionKind;
 use leasehold_office::store::clusters::ClusterRecord;
 use leasehold_office::store::codes::{CodeKind, DEFAULT_VALID_DAYS};
-use leasehold_office::store::search;
 use leasehold_office::text::days;
 use leasehold_pages::{Block, Cell, FormField, Input, Page, Section, Tone};
 
@@ -35,8 +34,12 @@ pub(super) fn section(visit: &Visit, overview: &InstallationOverview) -> Section
 }
 
 pub(super) async fn page(visit: &Visit) -> anyhow::Result<Page> {
-    let overview = visit.office.overview(visit.id()?).await?;
+    let id = visit.id()?;
     let is_spare = visit.has_text("spare");
+    // This is read first, so that it is never newer than the warnings.
+    let fingerprint =
+        codes_fingerprint(&mut *visit.office.store.read().await?, id, is_spare).await?;
+    let overview = visit.office.overview(id).await?;
     let mut blocks = Vec::new();
     let mut fields = Vec::new();
     if is_spare {
@@ -75,9 +78,11 @@ pub(super) async fn page(visit: &Visit) -> anyhow::Result<Page> {
             "The new code replaces the unused one, which stops working.",
         ));
     }
-    let count = count_codes(visit).await?.to_string();
-    let hidden =
-        [("id", visit.fields.text("id")), ("spare", visit.fields.text("spare")), ("count", &count)];
+    let hidden = [
+        ("id", visit.fields.text("id")),
+        ("spare", visit.fields.text("spare")),
+        ("fingerprint", &fingerprint),
+    ];
     blocks.push(visit.form(MakeCodes, &hidden, fields, "Make the code"));
     let heading = if is_spare { "New spare code" } else { "New activation code" };
     Ok(task_page(&overview.installation, heading, blocks))
@@ -85,12 +90,6 @@ pub(super) async fn page(visit: &Visit) -> anyhow::Result<Page> {
 
 pub(super) async fn make(visit: &Visit) -> anyhow::Result<Answer> {
     let id = visit.id()?;
-    // A reload of the result must not void the code that the customer just got.
-    if count_codes(visit).await? != visit.number::<i64>("count")? {
-        let message =
-            "a code was made since you opened the form. If you don't have it, make another";
-        return Err(RejectionKind::Conflict.of("count", message).into());
-    }
     if running_cluster(&visit.office.overview(id).await?).is_some() {
         visit.check_consent("may_retire")?;
     }
@@ -107,7 +106,7 @@ pub(super) async fn make(visit: &Visit) -> anyhow::Result<Answer> {
     let issued = visit.office.issue_code(id, kind).await?;
     let mut blocks = vec![
         Block::Verbatim(issued.code.to_string()),
-        Block::notice(Tone::Warn, "Copy the code now. It can't be shown again."),
+        Block::notice(Tone::Warn, "Copy the code now. No other page shows it."),
         Block::Text(format!("Give it to the customer with your URL. It works once, {validity}.")),
     ];
     if kind != CodeKind::Spare && !issued.had_spare_code {
@@ -122,8 +121,4 @@ fn running_cluster(overview: &InstallationOverview) -> Option<&ClusterRecord> {
         .iter()
         .map(|(silence, _)| &silence.cluster)
         .find(|cluster| !cluster.is_retired)
-}
-
-async fn count_codes(visit: &Visit) -> anyhow::Result<i64> {
-    search::count_codes(&mut *visit.office.store.read().await?, visit.id()?).await
 }

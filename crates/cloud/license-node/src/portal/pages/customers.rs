@@ -2,12 +2,13 @@
 
 use leasehold_office::access::Permission::Sell;
 use leasehold_office::operations::customers::CustomerChange;
+use leasehold_office::store::sales::CustomerKey;
 use leasehold_office::store::search::{self, OffsetPage, SearchHit};
 use leasehold_office::text::escape_unprintable;
-use leasehold_pages::{Block, Cell, Form, FormField, Input, Page, Section, Table, Tone};
+use leasehold_pages::{Block, Cell, Form, Input, Page, Section, Table, Tone};
 
 use super::cells::{count_cell, customer_url, installation_url, sentence, text_cell};
-use super::visit::{Answer, Visit, rename_field};
+use super::visit::{Answer, StoredField, Visit, rename_field};
 
 pub(super) fn search_form(visit: &Visit) -> Block {
     let label = "Name, external id, installation number, cluster id or order reference";
@@ -25,7 +26,9 @@ pub(super) async fn search_page(visit: &Visit) -> anyhow::Result<Page> {
     let hits =
         search::find(&mut snapshot, visit.fields.text("q"), visit.offset("installations")).await?;
     let table = hits_table(visit, &hits).with_empty_text("No customer was found.");
-    let form = visit.form(Sell, &[], customer_fields(visit, "", "", ""), "Add the customer");
+    let fields = customer_fields("", "", "")
+        .map(|StoredField { name, label, value, input }| visit.field(name, label, value, input));
+    let form = visit.form(Sell, &[], fields.into(), "Add the customer");
     Ok(Page::new(
         "Customers",
         [
@@ -51,17 +54,13 @@ pub(super) async fn customer_page(visit: &Visit) -> anyhow::Result<Page> {
     ];
     let external_id = customer.external_id.as_deref().unwrap_or_default();
     let details = if visit.person.role.may(Sell) {
-        visit.form(
-            Sell,
-            &hidden,
-            customer_fields(visit, &customer.name, external_id, &customer.contact),
-            "Save",
-        )
+        let fields = customer_fields(&customer.name, external_id, &customer.contact);
+        visit.edit_form(Sell, &customer.fingerprint()?, fields.into())
     } else {
-        Block::Facts(vec![
+        vec![Block::Facts(vec![
             ("Contact", text_cell(&customer.contact)),
             ("External id", text_cell(external_id)),
-        ])
+        ])]
     };
     Ok(Page::new(
         escape_unprintable(&customer.name),
@@ -71,7 +70,7 @@ pub(super) async fn customer_page(visit: &Visit) -> anyhow::Result<Page> {
                 warning.into_iter().chain([Block::Table(hits_table(visit, &hits))]),
             ),
             Section::new("New installation", addition),
-            Section::new("Details", [details]),
+            Section::new("Details", details),
         ],
     ))
 }
@@ -87,10 +86,10 @@ pub(super) async fn change(visit: &Visit) -> anyhow::Result<Answer> {
     let Visit { office, fields, .. } = visit;
     let customer = office.customer(visit.id()?).await?;
     if fields.has("installation") {
-        let added =
-            office.add_installation(&customer.name, fields.text("installation"), None).await;
-        let id = added.map_err(|error| rename_field(error, "name", "installation"))?;
-        return Ok(Answer::saved(&installation_url(id)));
+        let name = fields.text("installation");
+        let added = office.add_installation_for(CustomerKey::Id(customer.id), name, None).await;
+        let added = added.map_err(|error| rename_field(error, "name", "installation"))?;
+        return Ok(Answer::saved(&installation_url(added.id)));
     }
     let (name, contact, external_id) = typed_customer(visit);
     let change = CustomerChange {
@@ -102,12 +101,17 @@ pub(super) async fn change(visit: &Visit) -> anyhow::Result<Answer> {
     Ok(Answer::saved(&customer_url(customer.id)))
 }
 
-fn customer_fields(visit: &Visit, name: &str, external_id: &str, contact: &str) -> Vec<FormField> {
-    vec![
-        visit.field("name", "Customer's name", name, Input::Required),
-        visit.field("external_id", "External id (optional)", external_id, Input::Optional),
-        visit.field("contact", "Contact (whom to call if reports stop)", contact, Input::Lines),
+fn customer_fields<'a>(
+    name: &'a str,
+    external_id: &'a str,
+    contact: &'a str,
+) -> [StoredField<'a>; 3] {
+    [
+        ("name", "Customer's name", name, Input::Required),
+        ("external_id", "External id (optional)", external_id, Input::Optional),
+        ("contact", "Contact (whom to call if reports stop)", contact, Input::Lines),
     ]
+    .map(|(name, label, value, input)| StoredField { name, label, value, input })
 }
 
 /// Returns the name, the contact and the external id.

@@ -17,7 +17,7 @@ use super::cells::{
     count_cell, customer_url, installation_title, installation_url, sentence, task_page, text_cell,
     time_cell,
 };
-use super::visit::{Answer, Visit};
+use super::visit::{Answer, StoredField, Visit};
 use super::{codes, support, usage};
 
 pub(super) async fn page(visit: &Visit) -> anyhow::Result<Page> {
@@ -49,13 +49,19 @@ pub(super) async fn page(visit: &Visit) -> anyhow::Result<Page> {
 pub(super) async fn move_page(visit: &Visit) -> anyhow::Result<Page> {
     let installation =
         sales::installation(&mut *visit.office.store.read().await?, visit.id()?).await?;
-    let fields = vec![
-        visit.field("customer", "Customer's name", &installation.customer, Input::Required),
-        visit.field("name", "Installation's name", &installation.name, Input::Required),
-    ];
+    let fields = [
+        ("customer", "Customer's name", &installation.customer),
+        ("name", "Installation's name", &installation.name),
+    ]
+    .map(|(name, label, value)| StoredField { name, label, value, input: Input::Required });
     let note = "Closed statements stay as they are. All usage that is not billed yet goes to the new customer.";
-    let form = visit.form(Permission::Sell, &[("id", visit.fields.text("id"))], fields, "Save");
-    Ok(task_page(&installation, "Move or rename", vec![Block::Note(note.into()), form]))
+    let mut blocks = vec![Block::Note(note.into())];
+    blocks.extend(visit.edit_form(
+        Permission::Sell,
+        &installation.names_fingerprint()?,
+        fields.into(),
+    ));
+    Ok(task_page(&installation, "Move or rename", blocks))
 }
 
 pub(super) async fn move_or_rename(visit: &Visit) -> anyhow::Result<Answer> {

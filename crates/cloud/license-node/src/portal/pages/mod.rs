@@ -3,7 +3,8 @@
 //!
 //! A form is posted to the path of its page. If the change is rejected, the same function builds the
 //! page again from the posted fields, so it shows what was typed. Pages read from the store, and make
-//! their changes through the [`leasehold_office::operations::Office`].
+//! their changes through the [`leasehold_office::operations::Office`]. Each form is a [`Submission`],
+//! so it is safe to send twice, and from a stale page.
 
 mod attention;
 mod cells;
@@ -30,6 +31,7 @@ use axum::http::{Method, StatusCode};
 use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use leasehold_office::access::Permission;
+use leasehold_office::operations::submission::Submission;
 use leasehold_office::rejection::{Rejection, RejectionKind};
 use leasehold_office::store::{is_unavailable, with_deadline};
 use leasehold_pages::http::{self, MAX_QUERY_BYTES};
@@ -41,7 +43,7 @@ use leasehold_types::names::ClientId;
 
 use self::cells::sentence;
 use self::statements::StatementLoader;
-use self::visit::{Answer, Visit};
+use self::visit::{Answer, NONCE_FIELD, Visit, submission, without_hint};
 use super::Portal;
 use crate::service::rate_limiter::ClientRateLimiter;
 
@@ -105,14 +107,20 @@ impl PageServer {
         if head.uri.path() == "/sign-in" {
             return self.handle_sign_in(head, body).await;
         }
-        let (person, session) = with_deadline(self.authenticate(head)).await?;
+        let (person, session) = match with_deadline(self.authenticate(head)).await {
+            Err(error) if sign_in::is_repeated_sign_out(head, &error) => {
+                return Ok(sign_in::signed_out_page());
+            }
+            result => result?,
+        };
         if !self.requests.admit(ClientId::from_name(&person.name), Instant::now()) {
             let reason =
                 format!("You have sent {REQUESTS_PER_MINUTE} requests in a minute. Wait a minute.");
             return Err(refuse(StatusCode::TOO_MANY_REQUESTS, reason));
         }
         let fields = read_fields(head, body, FORM_BYTES_MAX).await?;
-        let mut visit = Visit { office: self.portal.office(&person.name), person, session, fields };
+        let office = self.portal.office(&person.name);
+        let mut visit = Visit { office, person, session, fields, nonce: Submission::new_nonce()? };
         let result = if head.method == Method::POST {
             self.handle_form(head, &mut visit).await
         } else {
@@ -173,8 +181,10 @@ impl PageServer {
             let reason = "The form is not from this session. Open its page again.";
             return Err(refuse(StatusCode::FORBIDDEN, reason));
         }
-        // Links repeat the fields of their page, so they must not get the token or a file.
+        visit.office.submission = Some(submission(&visit.fields)?);
+        // Links repeat the fields of their page, so they must not get a secret or a file.
         visit.fields.set("token", String::new());
+        visit.fields.set(NONCE_FIELD, String::new());
         let rejection: Rejection = match self.change(head, visit).await {
             Ok(answer) => return Ok(answer),
             Err(error) => error.downcast()?,
@@ -190,8 +200,7 @@ fn show_rejection(visit: &Visit, mut page: Page, rejection: &Rejection) -> Answe
     let message = sentence(&rejection.message);
     let text = match page.mark_field(&rejection.field, &message) {
         Some(label) => {
-            // A label may end with a hint in parentheses.
-            let name = label.split(" (").next().unwrap_or_default();
+            let name = without_hint(&label);
             format!("Check “{name}”. {}", message.lines().next().unwrap_or_default())
         }
         None => message,

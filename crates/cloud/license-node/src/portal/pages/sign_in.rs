@@ -12,6 +12,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderName, Method, StatusCode};
 use axum::response::{IntoResponse, Redirect, Response};
 use clap::Args;
+use leasehold_office::operations::submission::Submission;
 use leasehold_office::store::people::{self, Person, SignInKind};
 use leasehold_office::store::suspension;
 use leasehold_office::text::quoted;
@@ -19,8 +20,8 @@ use leasehold_pages::{Block, Form, Page, Section, http};
 use leasehold_transport::{PeerInfo, TrustedProxies};
 
 use super::cells::sentence;
-use super::visit::{Answer, Visit};
-use super::{PageServer, read_fields, refuse, render};
+use super::visit::{Answer, NONCE_FIELD, Visit, submission};
+use super::{PageServer, Refusal, read_fields, refuse, render};
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct SignInOptions {
@@ -83,8 +84,9 @@ impl PageServer {
         let fields = read_fields(head, body, SIGN_IN_BYTES_MAX).await?;
         if head.method != Method::POST {
             let token = Some(fields.text("link").to_owned());
-            let form =
-                Form { action: fields.path, token, submit: "Sign in".into(), ..Form::default() };
+            let hidden = vec![(NONCE_FIELD.to_owned(), Submission::new_nonce()?)];
+            let submit = "Sign in".to_owned();
+            let form = Form { action: fields.path, token, hidden, submit, ..Form::default() };
             let hours = SignInKind::Session.lifetime_s() / 3_600;
             let text = Block::Text(format!("This browser stays signed in for {hours} hours."));
             let section = Section::new("Your link works once", [text, Block::Form(form)]);
@@ -96,10 +98,13 @@ impl PageServer {
             return Err(refuse(StatusCode::TOO_MANY_REQUESTS, reason));
         }
         let link = fields.text("token");
+        let session = submission(&fields)?.session();
         // Only a valid link takes the write lock.
-        if let Some(person) = self.find_sign_in(SignInKind::Link, link).await?
-            && let Some(session) = self.portal.office(person.name).sign_in(link).await?
-        {
+        if let Some(person) = self.find_sign_in(SignInKind::Link, link).await? {
+            self.portal.office(person.name).sign_in(link, &session).await?;
+        }
+        // A repeat of the form finds the session that it has begun before.
+        if self.find_sign_in(SignInKind::Session, &session).await?.is_some() {
             let cookie = self.cookie(head, &session, SignInKind::Session.lifetime_s());
             return Ok(([(SET_COOKIE, cookie)], Redirect::to("/")).into_response());
         }
@@ -113,8 +118,7 @@ impl PageServer {
             return Err(refuse(StatusCode::BAD_REQUEST, "Sign out at your identity proxy."));
         };
         visit.office.sign_out(session).await?;
-        let section = Section::new("To sign in again", [Block::text(HOW_TO_SIGN_IN)]);
-        let page = render(StatusCode::OK, &Page::new("You have signed out", [section]), None);
+        let page = signed_out_page();
         Ok(Answer::Other(([(SET_COOKIE, self.cookie(head, "", 0))], page).into_response()))
     }
 
@@ -142,6 +146,19 @@ impl PageServer {
         };
         format!("{name}={secret}; Path=/; Max-Age={lifetime_s}; HttpOnly; SameSite=Lax{secure}")
     }
+}
+
+/// Whether the request asks to end a session that has ended. `error` is that of its authentication.
+pub(super) fn is_repeated_sign_out(head: &Parts, error: &anyhow::Error) -> bool {
+    head.method == Method::POST
+        && head.uri.path() == "/sign-out"
+        && http::is_same_origin(&head.headers, None)
+        && matches!(error.downcast_ref(), Some(Refusal(StatusCode::UNAUTHORIZED, _)))
+}
+
+pub(super) fn signed_out_page() -> Response {
+    let section = Section::new("To sign in again", [Block::text(HOW_TO_SIGN_IN)]);
+    render(StatusCode::OK, &Page::new("You have signed out", [section]), None)
 }
 
 fn peer(head: &Parts) -> anyhow::Result<&PeerInfo> {

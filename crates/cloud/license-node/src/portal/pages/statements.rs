@@ -7,12 +7,13 @@ use anyhow::Context;
 use leasehold_office::access::Permission::CloseMonths;
 use leasehold_office::billing::by_set::{SetRow, UNDELIVERED_NOTE};
 use leasehold_office::billing::csv::write_csv;
-use leasehold_office::billing::{Account, Statement, StatementRow, UnreportedCluster};
+use leasehold_office::billing::{
+    Account, Statement, StatementRow, UnreportedCluster, first_month_warning,
+};
 use leasehold_office::calendar::{Month, today};
 use leasehold_office::operations::Office;
 use leasehold_office::store::sales::{self, CustomerKey};
-use leasehold_office::store::search;
-use leasehold_office::text::{escape_unprintable, join, quoted};
+use leasehold_office::text::{join, quoted};
 use leasehold_pages::{
     Block, Button, Cell, ConcernView, Form, FormField, Input, Page, ROWS_PER_PAGE, Section, Table,
     Tone, build_url,
@@ -23,6 +24,9 @@ use super::cells::{count_cell, installation_url, sentence, text_cell, time_cell}
 use super::usage::previous_month;
 use super::visit::{Answer, Visit};
 
+/// Of a customer's name, in the name of a file. File systems allow 255 bytes, and a letter has up to four.
+const FILE_NAME_CHARACTERS_MAX: usize = 50;
+
 /// Bounds what statements cost a server.
 #[derive(Default)]
 pub(super) struct StatementLoader {
@@ -30,6 +34,14 @@ pub(super) struct StatementLoader {
     turn: Mutex<()>,
     /// The closed statement that was read last. Parsing it again for each page would be slow.
     cached: Mutex<Option<Arc<Statement>>>,
+}
+
+/// Today's names of the customers that the typed filter means.
+#[derive(Default)]
+struct CustomerFilter {
+    /// The one whose rows are shown.
+    chosen: Option<String>,
+    others: Vec<String>,
 }
 
 impl StatementLoader {
@@ -101,17 +113,23 @@ pub(super) async fn show(visit: &Visit, loader: &StatementLoader) -> anyhow::Res
     let mut statement = loader.load(&visit.office, month).await?;
     let mut name =
         format!("{}-{month}", if statement.is_preview { "preview" } else { "statement" });
-    let mut candidates = Vec::new();
+    let mut filter = CustomerFilter::default();
     if visit.has_text("customer") {
         let text = visit.fields.text("customer");
-        let is_page = visit.fields.path == "/statement";
-        candidates =
-            if is_page { find_customers(visit, text).await? } else { vec![text.to_owned()] };
-        statement = Arc::new(match &candidates[..] {
-            [customer] => visit.office.part_of_customer(&statement, customer).await?,
-            _ => statement.part(text, &BTreeSet::new()),
+        if visit.fields.path == "/statement" {
+            let mut found = visit.office.find_customers(&statement, text).await?;
+            filter.chosen = if found.len() == 1 { found.pop_first() } else { found.take(text) };
+            filter.others.extend(found);
+        } else {
+            filter.chosen = Some(text.to_owned());
+        }
+        statement = Arc::new(match &filter.chosen {
+            Some(chosen) => {
+                name += &file_name_part(visit, chosen).await?;
+                visit.office.part_of_customer(&statement, chosen).await?
+            }
+            None => statement.part(text, &BTreeSet::new()),
         });
-        name += "-one-customer";
     }
     Ok(match visit.fields.path.as_str() {
         "/statement.csv" => {
@@ -124,29 +142,29 @@ pub(super) async fn show(visit: &Visit, loader: &StatementLoader) -> anyhow::Res
         "/statement.json" => {
             Answer::file(&(name + ".json"), "application/json", serde_json::to_vec(&*statement)?)
         }
-        _ => Answer::Page(page(visit, &statement, &candidates)?),
+        _ => Answer::Page(page(visit, &statement, &filter)?),
     })
 }
 
-/// The customer with this name, or else those that a search for it finds.
-async fn find_customers(visit: &Visit, text: &str) -> anyhow::Result<Vec<String>> {
+/// The number tells customers apart whose names are similar, or too long.
+async fn file_name_part(visit: &Visit, name: &str) -> anyhow::Result<String> {
     let mut snapshot = visit.office.store.read().await?;
-    if sales::customer(&mut snapshot, CustomerKey::Name(text)).await.is_ok() {
-        return Ok(vec![text.to_owned()]);
-    }
-    let hits = search::find(&mut snapshot, text, 0).await?.rows;
-    Ok(BTreeSet::from_iter(hits.into_iter().map(|hit| hit.customer)).into_iter().collect())
+    let id = sales::customer(&mut snapshot, CustomerKey::Name(name)).await?.id;
+    let name: String = name.chars().take(FILE_NAME_CHARACTERS_MAX).collect();
+    Ok(format!("-{}-{id}", name.replace('.', " ")))
 }
 
 pub(super) async fn close(visit: &Visit, loader: &StatementLoader) -> anyhow::Result<Answer> {
     visit.check_consent("final")?;
+    if visit.office.statements().await?.is_empty() {
+        visit.check_consent("first")?;
+    }
     let _turn = loader.turn.lock().await;
     let statement = visit.office.close_statement(visit.parse("month")?).await?;
     Ok(Answer::saved(&url("", statement.month, None)))
 }
 
-/// `candidates` are the customers that the filter may mean.
-fn page(visit: &Visit, statement: &Statement, candidates: &[String]) -> anyhow::Result<Page> {
+fn page(visit: &Visit, statement: &Statement, filter: &CustomerFilter) -> anyhow::Result<Page> {
     let month = statement.month;
     let state = if statement.is_preview {
         Block::notice(
@@ -160,7 +178,7 @@ fn page(visit: &Visit, statement: &Statement, candidates: &[String]) -> anyhow::
         )
     };
     let mut sections = vec![
-        Section::new("State", [state].into_iter().chain(scope_blocks(statement, candidates))),
+        Section::new("State", [state].into_iter().chain(scope_blocks(visit, statement, filter))),
         Section::new("Usage", usage_blocks(visit, statement)),
     ];
     if statement.sets.iter().any(|row| row.set.is_some()) {
@@ -186,29 +204,33 @@ fn page(visit: &Visit, statement: &Statement, candidates: &[String]) -> anyhow::
         ));
     }
     if statement.is_preview {
-        let block = closing_block(visit, month)?;
-        sections.push(Section::new("Close the month", [block]));
+        sections.push(Section::new("Close the month", closing_blocks(visit, statement)?));
     }
     Ok(Page::new(format!("Statement {month}"), sections))
 }
 
-fn closing_block(visit: &Visit, month: Month) -> anyhow::Result<Block> {
-    Ok(if month.last_day < today()? {
-        let consent = FormField::new(
-            "final",
-            "I know that a closed statement never changes",
-            "",
-            Input::Consent,
-        );
-        visit.form(
-            CloseMonths,
-            &[("month", &month.to_string())],
-            vec![consent],
-            &format!("Close {month}"),
-        )
-    } else {
-        Block::Text(format!("{month} has not ended yet (UTC)."))
-    })
+fn closing_blocks(visit: &Visit, statement: &Statement) -> anyhow::Result<Vec<Block>> {
+    let month = statement.month;
+    if month.last_day >= today()? {
+        return Ok(vec![Block::Text(format!("{month} has not ended yet (UTC)."))]);
+    }
+    if statement.customer.is_some() {
+        return Ok(vec![
+            Block::text("A month is closed for all customers at once, from its whole preview."),
+            Block::Buttons(vec![Button::link("Preview all customers", url("", month, None))]),
+        ]);
+    }
+    let consent = |name, label: &str| FormField::new(name, label, "", Input::Consent);
+    let mut blocks = Vec::new();
+    let mut fields = vec![consent("final", "I know that a closed statement never changes")];
+    if statement.previous.is_none() {
+        blocks.push(Block::notice(Tone::Warn, sentence(&first_month_warning(month))));
+        fields.push(consent("first", &format!("{month} is the first month that we bill")));
+    }
+    let fingerprint = statement.fingerprint()?;
+    let hidden = [("month", &*month.to_string()), ("fingerprint", &fingerprint)];
+    blocks.push(visit.form(CloseMonths, &hidden, fields, &format!("Close {month}")));
+    Ok(blocks)
 }
 
 fn usage_blocks(visit: &Visit, statement: &Statement) -> Vec<Block> {
@@ -292,24 +314,28 @@ fn set_blocks(visit: &Visit, statement: &Statement) -> [Block; 3] {
 }
 
 /// Says whose rows the page and its downloads have.
-fn scope_blocks(statement: &Statement, candidates: &[String]) -> Vec<Block> {
+fn scope_blocks(visit: &Visit, statement: &Statement, filter: &CustomerFilter) -> Vec<Block> {
     let downloads =
         Block::Buttons(downloads(statement.month, statement.customer.as_deref()).into());
     let Some(customer) = statement.customer.as_deref().map(quoted) else { return vec![downloads] };
-    let choice = |name: &String| {
-        Button::link(escape_unprintable(name), url("", statement.month, Some(name)))
-    };
-    match candidates {
-        [] => vec![Block::Text(format!("No customer was found for {customer}."))],
-        [_] => vec![
-            Block::Text(format!("This page and its downloads have only {customer}.")),
-            downloads,
-        ],
-        _ => vec![
-            Block::Text(format!("Several customers match {customer}. Choose one:")),
-            Block::Buttons(candidates.iter().map(choice).collect()),
-        ],
+    let mut blocks = Vec::new();
+    if filter.chosen.is_some() {
+        blocks.push(Block::Text(format!("This page and its downloads have only {customer}.")));
+        blocks.push(downloads);
+    } else if filter.others.is_empty() {
+        blocks.push(Block::Text(format!("No customer was found for {customer}.")));
     }
+    if !filter.others.is_empty() {
+        blocks.push(Block::Text(match filter.chosen {
+            Some(_) => format!("When the month was closed, {customer} was the name of:"),
+            None => format!("{} customers match {customer}. Choose one:", filter.others.len()),
+        }));
+        let cells =
+            |name: &String| [text_cell(name).with_link(url("", statement.month, Some(name)))];
+        let table = paged_table(visit, "customers", &["Customer"], &filter.others, cells);
+        blocks.push(Block::Table(table));
+    }
+    blocks
 }
 
 fn undelivered_section(visit: &Visit, statement: &Statement) -> Option<Section> {

@@ -4,6 +4,7 @@ use anyhow::Context;
 use leasehold_office::access::Permission::ServeClusters;
 use leasehold_office::event::{AsText, Notice};
 use leasehold_office::exchange::{ExchangeResult, ReportHandler, ReportRejected};
+use leasehold_office::operations::clusters::flags_fingerprint;
 use leasehold_office::store::clusters::{self, VIA_FILE};
 use leasehold_office::store::{flags, key_sets, sales};
 use leasehold_pages::{Block, Button, FormField, Input, Page, Section, Tone};
@@ -46,8 +47,8 @@ pub(super) async fn answer_report(
         }
         result => result?,
     };
-    let owner = office.record_report_file(cluster, outcome).await?;
-    let (tone, meaning) = match outcome {
+    let (owner, outcome) = office.record_report_file(cluster, outcome).await?;
+    let (tone, meaning) = match outcome.as_str() {
         "accepted" => (Tone::Good, "is accepted"),
         "repeated" => (Tone::Good, "was answered before, and gets the same reply"),
         "activation_refused" => {
@@ -90,9 +91,10 @@ pub(super) async fn flags_page(visit: &Visit) -> anyhow::Result<Page> {
     } else {
         let label = "The cause is resolved, and the installation has all of its orders";
         let consent = FormField::new("resolved", label, "", Input::Consent);
+        let fingerprint = flags_fingerprint(&mut snapshot, cluster.id).await?;
         blocks.push(visit.form(
             ServeClusters,
-            &[("cluster", visit.fields.text("cluster"))],
+            &[("cluster", visit.fields.text("cluster")), ("fingerprint", &fingerprint)],
             vec![consent],
             "Clear the flags",
         ));

@@ -8,11 +8,17 @@ use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse, Redirect, Response};
 use leasehold_office::access::Permission;
 use leasehold_office::operations::Office;
+use leasehold_office::operations::submission::Submission;
 use leasehold_office::rejection::{Rejection, RejectionKind};
 use leasehold_office::store::people::Person;
-use leasehold_pages::{Block, Button, Form, FormField, Input, Page, PageQuery, Table};
+use leasehold_office::text::{escape_unprintable, join};
+use leasehold_pages::{Block, Button, Form, FormField, Input, Page, PageQuery, Table, Tone};
 
 use super::refuse;
+
+pub(super) const NONCE_FIELD: &str = "nonce";
+/// The hidden field `shown:name` has the stored value with which the field `name` began.
+const SHOWN_PREFIX: &str = "shown:";
 
 pub(super) struct Visit {
     pub(super) office: Office,
@@ -21,6 +27,16 @@ pub(super) struct Visit {
     pub(super) session: Option<String>,
     /// The query of a GET, or the form of a POST.
     pub(super) fields: PageQuery,
+    /// For the forms of the answer.
+    pub(super) nonce: String,
+}
+
+/// A stored value that a form edits.
+pub(super) struct StoredField<'a> {
+    pub(super) name: &'a str,
+    pub(super) label: &'a str,
+    pub(super) value: &'a str,
+    pub(super) input: Input,
 }
 
 pub(super) enum Answer {
@@ -34,8 +50,13 @@ impl Answer {
         Self::Other(Redirect::to(&format!("{url}&saved")).into_response())
     }
 
+    /// `name` may be any text. The file's name keeps its letters, digits and dots (RFC 6266).
     pub(super) fn file(name: &str, content_type: &str, content: Vec<u8>) -> Self {
-        let disposition = format!("attachment; filename=\"{name}\"");
+        let words = name.split(|sign: char| !sign.is_alphanumeric() && sign != '.');
+        let name = words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join("-");
+        let ascii = name.replace(|sign: char| !sign.is_ascii(), "_");
+        let encoded: String = form_urlencoded::byte_serialize(name.as_bytes()).collect();
+        let disposition = format!("attachment; filename=\"{ascii}\"; filename*=UTF-8''{encoded}");
         let headers = [(CONTENT_TYPE, content_type), (CONTENT_DISPOSITION, &disposition)];
         Self::Other((headers, content).into_response())
     }
@@ -96,13 +117,55 @@ impl Visit {
         if !self.person.role.may(permission) {
             return Block::Note(needs_role(permission));
         }
+        let hidden = hidden.iter().copied().filter(|(name, _)| *name != NONCE_FIELD);
+        let hidden = hidden.chain([(NONCE_FIELD, self.nonce.as_str())]);
         Block::Form(Form {
             action: self.fields.path.clone(),
             token: Some(self.person.csrf_token.clone()),
-            hidden: hidden.iter().map(|(name, text)| ((*name).into(), (*text).into())).collect(),
+            hidden: hidden.map(|(name, text)| (name.into(), text.into())).collect(),
             fields,
             submit: submit.to_owned(),
         })
+    }
+
+    /// A form that edits stored values of the page's customer or installation. After a rejection, it
+    /// keeps only the person's own changes, and names those that a colleague has made meanwhile.
+    pub(super) fn edit_form(
+        &self,
+        permission: Permission,
+        fingerprint: &str,
+        stored: Vec<StoredField<'_>>,
+    ) -> Vec<Block> {
+        let mut blocks = Vec::new();
+        let mut fields = Vec::new();
+        let mut shown_values = Vec::new();
+        for StoredField { name, label, value, input } in stored {
+            let shown_name = format!("{SHOWN_PREFIX}{name}");
+            let shown = self.fields.text(&shown_name);
+            let was_sent = self.fields.has(&shown_name);
+            // Browsers send line ends as CRLF.
+            if was_sent && !shown.lines().eq(value.trim().lines()) {
+                let value = join(value.lines().map(escape_unprintable));
+                let change = if value.is_empty() {
+                    "emptied".into()
+                } else {
+                    format!("set to “{value}”")
+                };
+                let text = format!("Meanwhile, “{}” was {change}.", without_hint(label));
+                blocks.push(Block::notice(Tone::Warn, text));
+            }
+            let is_untouched = was_sent && shown.lines().eq(self.fields.text(name).lines());
+            fields.push(if is_untouched {
+                FormField::new(name, label, value, input)
+            } else {
+                self.field(name, label, value, input)
+            });
+            shown_values.push((shown_name, value));
+        }
+        let mut hidden = vec![("id", self.fields.text("id")), ("fingerprint", fingerprint)];
+        hidden.extend(shown_values.iter().map(|(name, value)| (name.as_str(), *value)));
+        blocks.push(self.form(permission, &hidden, fields, "Save"));
+        blocks
     }
 
     /// A link to a form, if the person may use it.
@@ -114,6 +177,17 @@ impl Visit {
     ) -> Option<Button> {
         self.person.role.may(permission).then(|| Button::link(label, url))
     }
+}
+
+/// What a posted form asks for. Its fields include the secret of the session or link.
+pub(super) fn submission(fields: &PageQuery) -> anyhow::Result<Submission> {
+    let content = (&fields.path, fields.fields_except(&[]));
+    Submission::new(fields.text(NONCE_FIELD), fields.text("fingerprint"), &content)
+}
+
+/// A label may end with a hint in parentheses.
+pub(super) fn without_hint(label: &str) -> &str {
+    label.split(" (").next().unwrap_or_default()
 }
 
 pub(super) fn invalid(field: &str, message: impl Display) -> Rejection {
