@@ -1,5 +1,5 @@
-//! A `reqwest` client for the vendor's server, the License Node. A cluster uses it for two
-//! requests: to fetch the vendor's key set (its signed public keys), and to exchange a sealed
+//! A `reqwest` client for the vendor's server, the License Node. A cluster uses it to fetch the vendor's
+//! key set (its signed public keys), to ask whether an order waits, and to exchange a sealed
 //! (encrypted) usage report for a sealed reply. A *response* is any HTTP response, an *answer* is
 //! its content, and a *reply* is the answer to a report.
 //!
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use http_body_util::{BodyExt as _, Limited};
 use leasehold_types::exchange::{
-    CONTENT_TYPE as SEALED_MEDIA_TYPE, EXCHANGE_PATH, ExchangeStep, KEYS_PATH,
+    CONTENT_TYPE as SEALED_MEDIA_TYPE, EXCHANGE_PATH, ExchangeStep, KEYS_PATH, ORDER_CHECK_PATH,
 };
 use leasehold_types::file_text;
 use leasehold_types::limits::{KEY_SET_BYTES_MAX, SEALED_REPLY_BYTES_MAX};
@@ -181,11 +181,27 @@ impl VendorClient {
         url: &Url,
         sealed_report: Vec<u8>,
     ) -> Result<VendorAnswer, VendorRequestError> {
-        let request = self
-            .http
-            .post(endpoint_url(url, EXCHANGE_PATH))
-            .header(CONTENT_TYPE, SEALED_MEDIA_TYPE)
-            .body(sealed_report);
+        self.post_sealed(endpoint_url(url, EXCHANGE_PATH), sealed_report).await
+    }
+
+    /// Posts the sealed question whether an order waits, and returns the sealed answer.
+    ///
+    /// # Errors
+    /// As for [`VendorClient::exchange`].
+    pub async fn check_orders(
+        &self,
+        url: &Url,
+        sealed_question: Vec<u8>,
+    ) -> Result<VendorAnswer, VendorRequestError> {
+        self.post_sealed(endpoint_url(url, ORDER_CHECK_PATH), sealed_question).await
+    }
+
+    async fn post_sealed(
+        &self,
+        endpoint: String,
+        sealed: Vec<u8>,
+    ) -> Result<VendorAnswer, VendorRequestError> {
+        let request = self.http.post(endpoint).header(CONTENT_TYPE, SEALED_MEDIA_TYPE).body(sealed);
         self.send_and_read(request, SEALED_MEDIA_TYPE, SEALED_REPLY_BYTES_MAX).await
     }
 
@@ -296,13 +312,19 @@ pub(crate) async fn diagnose_response(response: Response) -> VendorRequestError 
         && !server_suffix.is_empty()
         && !headers.contains_key(RETRY_AFTER);
     let observation = format!("{status}{server_suffix}");
+    let is_from_proxy =
+        is_unavailable_from_proxy || (is_gateway_error && headers.contains_key(VIA));
     let proxy_failure = match status {
-        _ if is_unavailable_from_proxy || (is_gateway_error && headers.contains_key(VIA)) => {
-            Some((
-                FailureCause::UpstreamUnreachable,
-                format!("the proxy can't reach the License Node: {observation}"),
-            ))
+        // The customer's proxy only tunnels HTTPS, so this one is the vendor's load balancer.
+        _ if is_from_proxy && response.url().scheme() == "https" => {
+            return VendorRequestError::vendor_failure(&observation);
         }
+        _ if is_from_proxy => Some((
+            FailureCause::UpstreamUnreachable,
+            format!(
+                "the proxy can't reach the License Node: {observation}. Ask your vendor whether it is down"
+            ),
+        )),
         StatusCode::FORBIDDEN => Some((
             FailureCause::Forbidden,
             format!("{observation}: allow this URL in the proxy or filter on the way"),
@@ -355,6 +377,9 @@ async fn diagnose_status(response: Response, observation: &str) -> VendorRequest
                  After a restore or rebuild, get a new activation code for `leasehold cloud enroll`";
             failure(message).with_cause(FailureCause::Other, observation)
         }
+        StatusCode::INTERNAL_SERVER_ERROR
+        | StatusCode::BAD_GATEWAY
+        | StatusCode::GATEWAY_TIMEOUT => VendorRequestError::vendor_failure(observation),
         _ => failure(&format!("{observation}: is this the URL of a License Node?"))
             .with_cause(FailureCause::Other, observation),
     }
