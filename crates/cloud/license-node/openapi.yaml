@@ -419,8 +419,15 @@ components:
         set: { $ref: "#/components/schemas/DottedName" }
         contract_end: { anyOf: [{ $ref: "#/components/schemas/Day" }, { type: "null" }] }
         maintenance_until: { anyOf: [{ $ref: "#/components/schemas/Day" }, { type: "null" }] }
+    RenewalOfAll:
+      description: Moves the dates of all sets forward, except of those that have ended or have a successor. It needs at least one of the dates
+      type: object
+      additionalProperties: false
+      properties:
+        contract_end: { anyOf: [{ $ref: "#/components/schemas/Day" }, { type: "null" }] }
+        maintenance_until: { anyOf: [{ $ref: "#/components/schemas/Day" }, { type: "null" }] }
     NewOrder:
-      description: It needs at least one change. They apply in the sequence `sets`, `units`, `renew`, `remove`
+      description: It needs at least one change. They apply in the sequence `sets`, `units`, `renew`, `renew_all`, `remove`
       examples: [{ reference: PO-4712, units: [{ set: production, feature: asr.tier1, delta: 20 }] }]
       type: object
       additionalProperties: false
@@ -430,6 +437,7 @@ components:
         sets: { type: array, maxItems: 256, items: { $ref: "#/components/schemas/LicenseSet" }, description: Sets to add or replace }
         units: { type: array, items: { $ref: "#/components/schemas/UnitsChange" } }
         renew: { type: array, items: { $ref: "#/components/schemas/Renewal" } }
+        renew_all: { anyOf: [{ $ref: "#/components/schemas/RenewalOfAll" }, { type: "null" }] }
         remove: { type: array, items: { $ref: "#/components/schemas/DottedName" } }
         undo: { type: [string, "null"], description: The reference of the order that this one takes back. It allows no other change }
         end: { type: boolean, description: "Removes all sets, and voids all codes. It allows no other change" }
@@ -465,6 +473,8 @@ components:
         sets: { type: array, items: { $ref: "#/components/schemas/LicenseSet" } }
         units: { type: array, items: { $ref: "#/components/schemas/UnitsChange" } }
         renew: { type: array, items: { $ref: "#/components/schemas/Renewal" } }
+        renew_all: { $ref: "#/components/schemas/RenewalOfAll" }
+        description: { type: string, description: "The order in words, for people" }
         remove: { type: array, items: { $ref: "#/components/schemas/DottedName" } }
         undo: { type: [string, "null"], description: The reference of the order that this one takes back. It allows no other change }
         end: { type: boolean, description: "Removes all sets, and voids all codes. It allows no other change" }

@@ -77,11 +77,12 @@ extraArgs: []
 extraContainers: []
 
 # The volume has up to 31 copies of each database, day-01-ID.db to day-31-ID.db. `helm uninstall` keeps it.
+# Both default sizes hold 300 customers for five years: see "Disk space" in docs/vendor/backup.md.
 # Without any backup, the alert LicenseNodeBackupOverdue fires.
 backup:
   enabled: true
   schedule: "17 2 * * *"
-  size: 10Gi
+  size: 150Gi
   storageClass: ""
   existingClaim: ""
 

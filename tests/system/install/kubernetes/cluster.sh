@@ -220,7 +220,7 @@ kind: PersistentVolume
 metadata: {name: volume-${folder##*/}}
 spec:
   storageClassName: local
-  capacity: {storage: 10Gi}
+  capacity: {storage: 200Gi}
   accessModes: [ReadWriteOnce]
   local: {path: $folder}
   nodeAffinity:

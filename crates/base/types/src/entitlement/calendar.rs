@@ -77,13 +77,14 @@ impl<'a> UnitCalendar<'a> {
     }
 
     /// The sets after whose last day units are missing, unless the next term of their contract is sold. A past end
-    /// is left out if, for each of its features, a set that began later is in force `today`.
+    /// is left out if `today` has as many units again, or a later term of the contract is in force.
     #[must_use]
     pub fn contract_ends(&self, today: Date) -> BTreeMap<Date, Vec<SetName>> {
         self.ends(|set| {
             let next_day = set.contract_end.add_days(1)?;
             let is_next_term = |next: &LicenseSet| {
-                next.starts == next_day && next.contract_name() == set.contract_name()
+                (next.starts == next_day || (next.starts > next_day && next.is_in_force(today)))
+                    && next.contract_name() == set.contract_name()
             };
             // A renewal that overlaps the end adds units for some days only.
             let before_overlap = set
@@ -91,12 +92,9 @@ impl<'a> UnitCalendar<'a> {
                 .add_days(-RENEWAL_OVERLAP_DAYS_MAX)
                 .unwrap_or(set.starts)
                 .max(set.starts);
-            let is_resumed =
-                |key| self.in_force(key, today).any(|(later, _)| later.starts >= next_day);
             let is_missing = |key| {
-                self.units(key, next_day)
-                    < self.units(key, set.contract_end).min(self.units(key, before_overlap))
-                    && !is_resumed(key)
+                let had = self.units(key, set.contract_end).min(self.units(key, before_overlap));
+                self.units(key, next_day) < had && self.units(key, next_day.max(today)) < had
             };
             (!self.sets.iter().any(is_next_term) && set.feature_keys().any(is_missing))
                 .then_some(set.contract_end)

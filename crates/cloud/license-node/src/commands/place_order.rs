@@ -35,14 +35,18 @@ pub(crate) struct OrderOptions {
     #[arg(long, value_name = "SET:FEATURE=±UNITS", value_parser = parse_units_change, allow_hyphen_values = true)]
     units: Vec<OrderChange>,
     /// A set whose dates `--contract-end` and `--maintenance-until` change. May be repeated.
-    #[arg(long, value_name = "SET")]
+    #[arg(long, value_name = "SET", group = "renewal")]
     renew: Vec<SetName>,
-    /// The last day on which the sets of `--renew` grant licenses.
-    #[arg(long, value_name = "YYYY-MM-DD", requires = "renew")]
+    /// Renews all sets, including backup and burst sets. No date moves back, and a trial that is
+    /// over stays over.
+    #[arg(long, group = "renewal")]
+    renew_all: bool,
+    /// The last day on which the renewed sets grant licenses.
+    #[arg(long, value_name = "YYYY-MM-DD", requires = "renewal")]
     contract_end: Option<Date>,
-    /// The last day of software maintenance for the sets of `--renew`. Engines that are built later
+    /// The last day of software maintenance for the renewed sets. Engines that are built later
     /// get no licenses from these sets.
-    #[arg(long, value_name = "YYYY-MM-DD", requires = "renew")]
+    #[arg(long, value_name = "YYYY-MM-DD", requires = "renewal")]
     maintenance_until: Option<Date>,
     /// Removes a set. May be repeated.
     #[arg(long, value_name = "SET")]
@@ -138,13 +142,12 @@ impl OrderOptions {
         let changes = &mut request.changes;
         changes.extend(self.undo.clone().map(OrderChange::Undo));
         changes.extend(self.end.then_some(OrderChange::End));
-        if !self.renew.is_empty() && self.contract_end.or(self.maintenance_until).is_none() {
+        let renews = self.renew_all || !self.renew.is_empty();
+        if renews && self.contract_end.or(self.maintenance_until).is_none() {
             bail!("--renew moves dates: add --contract-end, --maintenance-until or both");
         }
-        let changes_no_set = changes.is_empty()
-            && self.units.is_empty()
-            && self.renew.is_empty()
-            && self.remove.is_empty();
+        let changes_no_set =
+            changes.is_empty() && self.units.is_empty() && !renews && self.remove.is_empty();
         if changes_no_set && self.contact_days.is_none() {
             bail!(
                 "the order changes nothing: give --sets, --units, --renew, --remove or --contact-days"
@@ -153,6 +156,10 @@ impl OrderOptions {
         changes.extend(self.units.iter().cloned());
         changes.extend(self.renew.iter().cloned().map(|set| OrderChange::Renew {
             set,
+            contract_end: self.contract_end,
+            maintenance_until: self.maintenance_until,
+        }));
+        changes.extend(self.renew_all.then_some(OrderChange::RenewAll {
             contract_end: self.contract_end,
             maintenance_until: self.maintenance_until,
         }));

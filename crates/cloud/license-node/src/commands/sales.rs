@@ -203,13 +203,15 @@ pub(super) async fn run_order_command(
     match command {
         OrderCommand::Place(options) => place_order::place(office, options, out).await,
         OrderCommand::List { installation, json } => {
-            let mut listing =
-                Listing::new(&["serial", "placed_at", "reference", "changes"], *json, out);
+            // Only JSON has the last column.
+            let headers = ["serial", "placed_at", "reference", "description", "changes"];
+            let mut listing = Listing::new(&headers[..4 + usize::from(*json)], *json, out);
             for order in office.orders(*installation).await? {
                 listing.add_row([
                     order.serial.into(),
                     timestamp(order.placed_at).to_string().into(),
-                    order.reference.into(),
+                    order.reference.as_str().into(),
+                    order.describe()?.into(),
                     join(order.changes.iter().map(describe_change)).into(),
                 ])?;
             }
@@ -222,8 +224,14 @@ fn warn_of(warnings: impl IntoIterator<Item = String>) {
     warnings.into_iter().for_each(|text| warn(Code::Risk, &text));
 }
 
-/// Describes a change in a few words, for `order list`.
+/// The field `changes` of `order list --json`, whose words scripts may rely on.
 fn describe_change(change: &OrderChange) -> String {
+    let dates = |contract_end: &Option<Date>, maintenance_until: &Option<Date>| -> String {
+        let labeled = |label, date: &Option<Date>| date.map(|date| format!(" {label} {date}"));
+        let dates =
+            [labeled("until", contract_end), labeled("maintained until", maintenance_until)];
+        dates.into_iter().flatten().collect()
+    };
     match change {
         OrderChange::Put(set) => format!("set {} as given", set.name),
         OrderChange::Undo(reference) => format!("undoes {reference}"),
@@ -231,10 +239,10 @@ fn describe_change(change: &OrderChange) -> String {
         OrderChange::Remove(set) => format!("without set {set}"),
         OrderChange::Units { set, feature, delta } => format!("{delta:+} {feature} in {set}"),
         OrderChange::Renew { set, contract_end, maintenance_until } => {
-            let labeled = |label, date: &Option<Date>| date.map(|date| format!(" {label} {date}"));
-            let dates =
-                [labeled("until", contract_end), labeled("maintained until", maintenance_until)];
-            format!("{set}{}", dates.into_iter().flatten().collect::<String>())
+            format!("{set}{}", dates(contract_end, maintenance_until))
+        }
+        OrderChange::RenewAll { contract_end, maintenance_until } => {
+            format!("all sets{}", dates(contract_end, maintenance_until))
         }
     }
 }

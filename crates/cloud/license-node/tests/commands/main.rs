@@ -5,6 +5,7 @@
 //! * `flow`: the offline commands `keygen`, `sign` and `show`.
 //! * `mistakes`: commands with the wrong user, file or cluster.
 //! * `office`: names, support, events, statements, legacy installations and offline keys.
+//! * `orders`: renewals of all sets, and the words for orders and their errors.
 //! * `postgres`: moves, backups and outages of PostgreSQL.
 
 mod business;
@@ -13,6 +14,7 @@ mod fixture;
 mod flow;
 mod mistakes;
 mod office;
+mod orders;
 mod postgres;
 mod safe_defaults;
 mod scripts;

@@ -57,6 +57,8 @@ pub enum OrderChange {
     Undo(String),
     /// The customer leaves: removes all sets.
     End,
+    /// Moves the dates of all sets forward: see [`super::renewals`].
+    RenewAll { contract_end: Option<Date>, maintenance_until: Option<Date> },
 }
 
 /// How many days an expired set is retained after a successor has replaced it. The licenses are for
@@ -134,6 +136,10 @@ fn apply_change(
     match change {
         OrderChange::Put(_) | OrderChange::Undo(_) => {}
         OrderChange::End => sets.clear(),
+        OrderChange::RenewAll { contract_end, maintenance_until } => {
+            ensure!(!sets.is_empty(), Conflict.of("renew_all", "there is no set to renew"));
+            super::renewals::renew_all(sets, *contract_end, *maintenance_until, today);
+        }
         OrderChange::Remove(name) => {
             // Fails if there is no such set.
             find_sets(sets, name, "remove")?;
@@ -145,19 +151,13 @@ fn apply_change(
             if matching_sets.iter().any(|set| set.contract_end >= today) {
                 matching_sets.retain(|set| set.contract_end >= today);
             }
-            let entries = matching_sets.into_iter().flat_map(|set| &mut set.features);
-            let entries: Vec<_> = entries.filter(|entry| entry.feature == *feature).collect();
-            if entries.is_empty() {
+            matching_sets.retain(|set| set.features.iter().any(|line| line.feature == *feature));
+            if matching_sets.is_empty() {
                 let message = format!("set {name} has no {feature}, so order the whole set");
                 bail!(Conflict.of("units", message).hint("use --sets"));
             }
-            for entry in entries {
-                entry.units = entry.units.checked_add_signed(*delta).ok_or_else(|| {
-                    let units = entry.units;
-                    let message =
-                        format!("{feature} has {units} units, so {delta:+} is impossible");
-                    Conflict.of("units", message)
-                })?;
+            for set in matching_sets {
+                add_units(set, feature, *delta)?;
             }
         }
         OrderChange::Renew { set: name, contract_end, maintenance_until } => {
@@ -172,6 +172,24 @@ fn apply_change(
         }
     }
     Ok(())
+}
+
+fn add_units(set: &mut LicenseSet, feature: &FeatureId, delta: i64) -> anyhow::Result<()> {
+    let term = describe_term(set);
+    for line in set.features.iter_mut().filter(|line| line.feature == *feature) {
+        let units = line.units;
+        line.units = units.checked_add_signed(delta).ok_or_else(|| {
+            let message =
+                format!("in {term}, {feature} has {units} units, so {delta:+} is impossible");
+            Conflict.of("units", message).hint("to change that term alone, use --sets")
+        })?;
+    }
+    Ok(())
+}
+
+/// Names one term of a contract, in an error.
+pub(crate) fn describe_term(set: &LicenseSet) -> String {
+    format!("the term of {} from {} to {}", set.contract_name(), set.starts, set.contract_end)
 }
 
 /// Adds the `ordered` set, and shortens or removes the existing sets that its name refers to.

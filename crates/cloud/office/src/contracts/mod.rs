@@ -6,6 +6,8 @@ pub mod issuer;
 pub(crate) mod late_units;
 #[cfg(test)]
 mod properties;
+pub(crate) mod renewals;
 pub mod sets_file;
 pub mod undo;
+mod wording;
 pub mod written_sets;

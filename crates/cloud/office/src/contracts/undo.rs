@@ -141,9 +141,12 @@ impl<'a> OrderEffect<'a> {
             OrderChange::Remove(set)
             | OrderChange::Units { set, .. }
             | OrderChange::Renew { set, .. } => Some(contract_of(set)),
-            OrderChange::Undo(_) | OrderChange::End => None,
+            OrderChange::Undo(_) | OrderChange::End | OrderChange::RenewAll { .. } => None,
         });
         let mut contracts: BTreeSet<SetName> = named.collect();
+        if original.changes.iter().any(|change| matches!(change, OrderChange::RenewAll { .. })) {
+            contracts.extend(sets_before.iter().map(LicenseSet::contract_name));
+        }
         if let Some(after) = terms_after(orders, index, current)?.filter(|_| before.is_some()) {
             // Any order drops sets that ended long ago, which makes it no order about them.
             let day = day_of(order.placed_at)?;
@@ -175,8 +178,14 @@ impl<'a> OrderEffect<'a> {
 
     /// Whether units that an earlier order has added are still there afterwards.
     fn is_relative(&self) -> bool {
-        let keeps_units =
-            |change| matches!(change, &OrderChange::Units { .. } | &OrderChange::Renew { .. });
+        let keeps_units = |change| {
+            matches!(
+                change,
+                &OrderChange::Units { .. }
+                    | &OrderChange::Renew { .. }
+                    | &OrderChange::RenewAll { .. }
+            )
+        };
         self.original.changes.iter().all(keeps_units)
     }
 

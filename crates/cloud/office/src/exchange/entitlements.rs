@@ -11,7 +11,7 @@ use crate::calendar::today;
 use crate::event::ClusterFlag::{DatabaseRolledBack, NeedsUpgrade, OrdersRecovered};
 use crate::store::clusters::{self, ClusterRecord};
 use crate::store::sales::{self, Installation};
-use crate::store::{WriteTransaction, deliveries, flags, serials};
+use crate::store::{WriteTransaction, deliveries, flags, reports, serials};
 use crate::vault::Vault;
 
 /// Adds a newer entitlement to `reply`, if the cluster should get one. `reply.has_forgotten` must
@@ -79,7 +79,7 @@ async fn learn_from_attachment(
     installation: &Installation,
     is_lost: bool,
 ) -> anyhow::Result<bool> {
-    let Some(envelope) = clusters::attached_entitlement(transaction, report).await? else {
+    let Some(envelope) = reports::attached_entitlement(transaction, report).await? else {
         return Ok(false);
     };
     let entitlement = vault.verify_own_entitlement(&envelope, report.cluster).ok();

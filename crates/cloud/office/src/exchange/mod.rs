@@ -31,7 +31,7 @@ use crate::exchange::entitlements::{add_final_entitlement, add_newer_entitlement
 use crate::keys::random_bytes;
 use crate::store::clusters::{self, ClusterRecord};
 use crate::store::{
-    VendorDatabase, WriteTransaction, events, flags, series, unknown_clusters, usage,
+    VendorDatabase, WriteTransaction, events, flags, reports, series, unknown_clusters, usage,
 };
 use crate::vault::{ActiveVault, UnknownKey, Vault};
 
@@ -102,7 +102,7 @@ impl ReportHandler {
                 anyhow!("a test cluster: see --accept-test-clusters").context(ReportRejected)
             );
         }
-        let stored_reply = clusters::stored_reply(&mut transaction, report, digest).await?;
+        let stored_reply = reports::stored_reply(&mut transaction, report, digest).await?;
         let (outcome, signed_reply) = match stored_reply {
             // A node that has lost its quorum can't commit a number. Its report only adds usage.
             _ if report.seq == Report::UNNUMBERED && report.code.is_none() => {
@@ -211,7 +211,7 @@ impl ReportHandler {
                 report.proof_key.map(|key| vault.certify(report.cluster, key).to_text());
         }
         let signed_reply = vault.sign_reply(&reply);
-        clusters::store_report(transaction, report, verified.digest, &signed_reply).await?;
+        reports::store(transaction, report, verified.digest, &signed_reply).await?;
         Ok((verdict.as_str(), signed_reply))
     }
 
@@ -242,7 +242,7 @@ impl ReportHandler {
         let last_seq = stored_series.as_ref().map_or(0, |stored| stored.last_seq);
         // A report that was replaced by a shorter one may arrive late, for example as a file.
         let is_late_arrival =
-            report.seq <= last_seq && clusters::was_replaced(transaction, report).await?;
+            report.seq <= last_seq && reports::was_replaced(transaction, report).await?;
         // A cluster never repeats a number and never returns to a closed series. If this one does,
         // it was copied, or restored to an earlier state.
         let is_fork = stored_series

@@ -19,7 +19,7 @@ use crate::store::sales::{self, Installation};
 use crate::store::series::{self, SeriesTotals};
 use crate::store::unknown_clusters::{self, UnknownClusterRecord};
 use crate::store::usage::{self, UsageDetail, UsageRow};
-use crate::store::{Connection, events, flags, serials};
+use crate::store::{Connection, events, flags, reports, serials};
 use crate::text::quoted;
 
 pub struct ListedCluster {
@@ -110,7 +110,7 @@ impl Office {
         cluster: ClusterId,
         visit: impl FnMut(&[u8]) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        clusters::for_each_report(&mut *self.store.read().await?, cluster, visit).await
+        reports::for_each(&mut *self.store.read().await?, cluster, visit).await
     }
 
     /// Calls `visit` with the billed usage of each cluster, or of each cluster of one customer.

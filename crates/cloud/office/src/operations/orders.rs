@@ -19,6 +19,7 @@ use crate::contracts::effects::{
     describe_new_features, describe_other_changes, maintenance_losses, renewal_losses, unit_changes,
 };
 use crate::contracts::issuer::{self, OrderChange};
+use crate::contracts::renewals::left_behind;
 use crate::contracts::undo::{SoldTerms, undo_order};
 use crate::event::{AsText, ClusterFlag, Notice};
 use crate::paging::{ListPage, PageRequest};
@@ -26,7 +27,7 @@ use crate::rejection::RejectionKind::{Conflict, Invalid};
 use crate::rejection::{Rejecting as _, Rejection};
 use crate::store::codes::{self, CodeKind, DEFAULT_VALID_DAYS};
 use crate::store::sales::{self, Installation, NewOrder, Order};
-use crate::store::{Connection, WriteTransaction, clusters, flags};
+use crate::store::{Connection, WriteTransaction, clusters, flags, reports};
 use crate::text::{check_name, quoted};
 
 pub struct OrderRequest {
@@ -202,6 +203,31 @@ impl OrderRequest {
         Ok(())
     }
 
+    /// An order for units or dates names a contract, so the error must say which term is in the way.
+    fn reject(&self, error: &InvalidEntitlement, sets: &[LicenseSet]) -> Rejection {
+        let field = self.field_of(error);
+        let term = |name| sets.iter().find(|set| set.name == name);
+        if let InvalidEntitlement::Units { set, feature, units, max } = error
+            && let Some(set) = term(set.clone()).filter(|_| field == "units")
+        {
+            let term = issuer::describe_term(set);
+            let message = format!(
+                "in {term}, {feature} with units = {units} is out of range: expected 1 to {max}"
+            );
+            return Invalid.of(field, message).hint("to change that term alone, use --sets");
+        }
+        if let InvalidEntitlement::EndBeforeStart { set, starts, contract_end } = error
+            && let Some(set) = term(set.clone()).filter(|_| field == "renew")
+        {
+            let message = format!(
+                "the last term of {} starts on {starts}, so it can't end on {contract_end}",
+                set.contract_name()
+            );
+            return Invalid.of(field, message).hint("to end an earlier term, use --sets");
+        }
+        Invalid.of(field, error.to_string())
+    }
+
     /// Returns the part of the order that has made its entitlement invalid.
     fn field_of(&self, error: &InvalidEntitlement) -> &'static str {
         if matches!(error, InvalidEntitlement::ContactDays { .. }) {
@@ -217,6 +243,7 @@ impl OrderRequest {
             }
             OrderChange::Put(_)
             | OrderChange::Remove(_)
+            | OrderChange::RenewAll { .. }
             | OrderChange::Undo(_)
             | OrderChange::End => None,
         });
@@ -288,7 +315,7 @@ async fn plan(
         terms_after(connection, &installation, request, &terms).await?;
     let next =
         Entitlement { serial: current.serial + 1, issued: today, contact_days, sets, ..current };
-    next.validate().map_err(|error| Invalid.of(request.field_of(&error), error.to_string()))?;
+    next.validate().map_err(|error| request.reject(&error, &next.sets))?;
     check_cluster_reads(connection, &next).await?;
     // The size doesn't depend on the key.
     let bytes = next.sign(&SigningKey::from_bytes(&[0; 32])).len();
@@ -331,7 +358,8 @@ async fn terms_after(
             OrderChange::Put(_)
             | OrderChange::Remove(_)
             | OrderChange::Units { .. }
-            | OrderChange::Renew { .. } => {}
+            | OrderChange::Renew { .. }
+            | OrderChange::RenewAll { .. } => {}
         }
     }
     if request.changes.iter().any(|change| matches!(change, OrderChange::Units { .. }))
@@ -356,7 +384,7 @@ async fn check_cluster_reads(
     let cluster = next.cluster;
     if next.required_parser() > 1
         && clusters::find(connection, cluster).await?.is_some_and(|known| !known.is_retired)
-        && let Some(report) = clusters::newest_report(connection, cluster).await?
+        && let Some(report) = reports::newest(connection, cluster).await?
         && report.reads.entitlement < next.required_parser()
     {
         let message = format!(
@@ -438,7 +466,7 @@ impl OrderPlan {
             .concat()
     }
 
-    /// Returns the lines of the preview: what changes, and which features no customer has yet.
+    /// Returns the lines of the preview: what changes, what stays behind, and which features no customer has yet.
     fn describe(&self, existing_features: &BTreeSet<FeatureId>) -> Vec<String> {
         let Self { installation, before, after, contact_days_after: days, today } = self;
         let mut lines = vec![format!("{}, {}:", installation.customer, installation.name)];
@@ -456,6 +484,7 @@ impl OrderPlan {
         if has_only_heading {
             lines.push("  nothing changes".to_owned());
         }
+        lines.extend(left_behind(before, after, *today));
         if let Some(legacy) = &installation.legacy {
             lines.push(format!("the legacy licenses of {legacy} stay as they are: to get this order, the customer must migrate"));
         }

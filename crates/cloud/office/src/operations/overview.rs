@@ -1,6 +1,9 @@
 //! Answers a support call: what an installation has, what its clusters did, and what is wrong.
 
+use std::collections::BTreeSet;
+
 use leasehold_types::entitlement::{Date, LicenseSet, SetKind};
+use leasehold_types::names::SetName;
 
 use super::Office;
 use crate::calendar::{DAY_S, now_s, today};
@@ -205,7 +208,8 @@ pub(crate) fn contract_problems(sets: &[LicenseSet], today: Date) -> Vec<(Urgenc
         if (0..=FIRST_NOTICE_DAYS).contains(&left_days) {
             problems.push((Urgency::Reminder, Notice::ContractEnds { sets, last_day }.to_string()));
         } else if (-RECENT_DAYS..0).contains(&left_days) {
-            let text = format!("the contract for {} ended on {last_day}", join(sets));
+            let missing = missing_units(&calendar, &sets, last_day, today);
+            let text = format!("the contract for {} ended on {last_day}{missing}", join(sets));
             problems.push((Urgency::Outage, text));
         }
     }
@@ -223,4 +227,47 @@ pub(crate) fn contract_problems(sets: &[LicenseSet], today: Date) -> Vec<(Urgenc
         problems.push((Urgency::Reminder, text));
     }
     problems
+}
+
+/// For example, `: asr.tier1 has 10 of 100 units left`.
+fn missing_units(
+    calendar: &UnitCalendar<'_>,
+    ended: &[SetName],
+    last_day: Date,
+    today: Date,
+) -> String {
+    let sets = calendar.sets.iter().filter(|set| ended.contains(&set.name));
+    let keys: BTreeSet<_> = sets.flat_map(LicenseSet::feature_keys).collect();
+    let missing = join(keys.into_iter().filter_map(|key @ (kind, feature)| {
+        let [had, left] = [last_day, today].map(|day| calendar.units(key, day));
+        let kind = if kind == SetKind::Production { String::new() } else { format!("{kind} ") };
+        (left < had).then(|| format!("{kind}{feature} has {left} of {had} units left"))
+    }));
+    if missing.is_empty() { missing } else { format!(": {missing}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::contracts::effects::tests::license_set;
+
+    #[test]
+    fn a_set_that_has_ended_is_a_problem_until_its_units_are_back() {
+        let ended = "the contract for main ended on 2026-12-31: asr has 10 of 100 units left";
+        for (name, starts, units, expected) in [
+            ("other", "2027-06-01", 90, vec![ended]),
+            ("other", "2027-01-03", 90, vec![]),
+            ("main-2027-01-03", "2027-01-03", 80, vec![]),
+        ] {
+            let sets = [
+                license_set("main", ("2026-01-01", "2026-12-31"), &[("asr", 90)]),
+                license_set("small", ("2026-01-01", "2026-12-31"), &[("asr", 10)]),
+                license_set("small-2027-01-01", ("2027-01-01", "2027-12-31"), &[("asr", 10)]),
+                license_set(name, (starts, "2027-12-31"), &[("asr", units)]),
+            ];
+            let problems = contract_problems(&sets, "2027-01-05".parse().unwrap());
+            let texts: Vec<_> = problems.iter().map(|(_, text)| text).collect();
+            assert_eq!(texts, expected, "{name} from {starts}");
+        }
+    }
 }

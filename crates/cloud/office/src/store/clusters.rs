@@ -1,13 +1,12 @@
 //! SQL queries on the vendor's database for customers' clusters: their keys, their last contact,
-//! and the usage reports that they send.
+//! and the series of their reports.
 //!
 //! A cluster numbers its reports (`seq`) within a *series*. `service/exchange.rs` writes these
 //! tables when a report arrives. Times (`*_at`) are Unix seconds.
 
 use std::collections::BTreeSet;
 
-use futures::TryStreamExt as _;
-use leasehold_types::exchange::{PublicKey, Report, ReportDigest};
+use leasehold_types::exchange::{PublicKey, Report};
 use leasehold_types::names::{ClusterId, Series};
 use sqlx::{AssertSqlSafe, Row as _};
 
@@ -19,9 +18,6 @@ use crate::text::join;
 
 /// The value of [`ClusterRecord::last_via`] for a report that a person has carried.
 pub const VIA_FILE: &str = "file";
-
-/// Bounds the stored reports that one new report makes the server read.
-const ATTACHMENT_SEARCH_BYTES_MAX: usize = 32 << 20;
 
 /// A cluster that has enrolled, which means registered with the vendor for a customer's orders.
 #[derive(Clone, Debug)]
@@ -302,118 +298,6 @@ pub(crate) async fn close_series(
          ON CONFLICT (cluster, id) DO UPDATE SET is_closed = 1",
     );
     upsert.bind(cluster.to_string()).bind(series.to_string()).execute(&mut **transaction).await?;
-    Ok(())
-}
-
-/// Returns the stored reply, if exactly this report was received before.
-pub(crate) async fn stored_reply(
-    connection: &mut Connection,
-    report: &Report,
-    digest: ReportDigest,
-) -> anyhow::Result<Option<Vec<u8>>> {
-    let row = sqlx::query(
-        "SELECT reply FROM reports WHERE cluster = $1 AND series = $2 AND seq = $3 AND digest = $4",
-    )
-    .bind(report.cluster.to_string())
-    .bind(report.series.to_string())
-    .bind(to_sql_integer(report.seq))
-    .bind(digest.to_string());
-    Ok(row.fetch_optional(connection).await?.map(|row| row.try_get("reply")).transpose()?)
-}
-
-/// Whether the next stored report has replaced this one. A cluster replaces a report by a shorter
-/// one if a proxy rejects it as too large. For example, `seq` 10 with `replaces` 2 replaces the
-/// reports 8 and 9.
-pub(crate) async fn was_replaced(
-    connection: &mut Connection,
-    report: &Report,
-) -> anyhow::Result<bool> {
-    let query = sqlx::query(
-        "SELECT body FROM reports WHERE cluster = $1 AND series = $2 AND seq > $3 ORDER BY seq LIMIT 1",
-    )
-    .bind(report.cluster.to_string())
-    .bind(report.series.to_string())
-    .bind(to_sql_integer(report.seq));
-    let Some(row) = query.fetch_optional(connection).await? else { return Ok(false) };
-    let next = Report::decode_payload(row.try_get("body")?)?;
-    Ok(next.seq.saturating_sub(next.replaces) <= report.seq)
-}
-
-/// Stores a report and its reply, without the activation code, which is a secret.
-pub(crate) async fn store_report(
-    transaction: &mut WriteTransaction,
-    report: &Report,
-    digest: ReportDigest,
-    reply: &[u8],
-) -> anyhow::Result<()> {
-    let body = Report { code: None, ..report.clone() }.payload();
-    let insert = sqlx::query(
-        "INSERT INTO reports (cluster, series, seq, digest, body, reply, received_at) \
-         VALUES ($1, $2, $3, $4, $5, $6, $7)",
-    )
-    .bind(report.cluster.to_string())
-    .bind(report.series.to_string())
-    .bind(to_sql_integer(report.seq))
-    .bind(digest.to_string())
-    .bind(body)
-    .bind(reply)
-    .bind(now_s());
-    insert.execute(&mut **transaction).await?;
-    Ok(())
-}
-
-/// Returns the envelope of the entitlement that a new report contains, or whose last part it has.
-pub(crate) async fn attached_entitlement(
-    connection: &mut Connection,
-    report: &Report,
-) -> anyhow::Result<Option<String>> {
-    let mut previous = Vec::new();
-    if report.entitlement_part.as_ref().is_some_and(|part| part.is_last) {
-        let query = sqlx::query(
-            "SELECT body FROM reports WHERE cluster = $1 AND series = $2 ORDER BY seq DESC",
-        );
-        let query = query.bind(report.cluster.to_string()).bind(report.series.to_string());
-        let mut rows = query.fetch(connection);
-        let mut read_bytes = 0;
-        while read_bytes < ATTACHMENT_SEARCH_BYTES_MAX
-            && let Some(row) = rows.try_next().await?
-        {
-            let body: &[u8] = row.try_get("body")?;
-            read_bytes += body.len();
-            let earlier = Report::decode_payload(body)?;
-            let is_first = earlier.entitlement_part.as_ref().is_some_and(|part| part.offset == 0);
-            previous.push(earlier);
-            if is_first {
-                break;
-            }
-        }
-    }
-    Ok(report.whole_entitlement(previous))
-}
-
-pub(crate) async fn newest_report(
-    connection: &mut Connection,
-    cluster: ClusterId,
-) -> anyhow::Result<Option<Report>> {
-    let query = sqlx::query_scalar(
-        "SELECT body FROM reports WHERE cluster = $1 ORDER BY received_at DESC, seq DESC LIMIT 1",
-    );
-    let body: Option<Vec<u8>> = query.bind(cluster.to_string()).fetch_optional(connection).await?;
-    Ok(body.as_deref().map(Report::decode_payload).transpose()?)
-}
-
-/// Calls `visit` with the body of each report of a cluster, the newest last.
-pub async fn for_each_report(
-    connection: &mut Connection,
-    cluster: ClusterId,
-    mut visit: impl FnMut(&[u8]) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    let query =
-        sqlx::query("SELECT body FROM reports WHERE cluster = $1 ORDER BY received_at, seq");
-    let mut rows = query.bind(cluster.to_string()).fetch(connection);
-    while let Some(row) = rows.try_next().await? {
-        visit(row.try_get("body")?)?;
-    }
     Ok(())
 }
 

@@ -9,7 +9,7 @@ use sqlx::{AssertSqlSafe, Connection as _, SqlSafeStr as _};
 use super::Connection;
 use super::postgres::is_postgres;
 
-const STEPS: [(&str, &str); 12] = [
+const STEPS: [(&str, &str); 13] = [
     ("the tables", include_str!("schema.sql")),
     ("usage by day", include_str!("days.sql")),
     // `absences` is the table of the server's downtimes.
@@ -23,6 +23,7 @@ const STEPS: [(&str, &str); 12] = [
     ("lineage, undo and moves", include_str!("lineage.sql")),
     ("usage by set", include_str!("set_usage.sql")),
     ("deliveries", include_str!("deliveries.sql")),
+    ("compressed reports", include_str!("compression.sql")),
 ];
 
 /// These are part of the checksums in PostgreSQL. With the collation, text sorts as in SQLite.

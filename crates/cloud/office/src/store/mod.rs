@@ -14,7 +14,8 @@
 //! | [`sales`] | customers, their installations and orders |
 //! | `serials` | which entitlements have left this database, and which it has lost |
 //! | [`codes`] | activation codes |
-//! | [`clusters`], [`flags`] | customers' clusters, their reports and their problems |
+//! | [`clusters`], [`flags`] | customers' clusters and their problems |
+//! | `reports` | the archive of reports and replies |
 //! | [`series`] | the sequences of reports of one cluster, and which of them are billed |
 //! | [`usage`], [`statements`] | what clusters have used, and what was billed |
 //! | [`events`] | the audit trail and the queue of notices |
@@ -48,6 +49,7 @@ pub(crate) mod owners;
 pub mod people;
 mod postgres;
 mod postgres_tls;
+pub(crate) mod reports;
 pub mod sales;
 pub mod search;
 pub(crate) mod serials;

@@ -28,6 +28,8 @@ struct OrderBody {
     units: Vec<UnitsBody>,
     #[serde(default)]
     renew: Vec<RenewalBody>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    renew_all: Option<RenewalDates>,
     #[serde(default)]
     remove: Vec<SetName>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -56,6 +58,15 @@ struct RenewalBody {
     contract_end: Option<Date>,
     maintenance_until: Option<Date>,
 }
+
+#[derive(Clone, Copy, Deserialize, Serialize)]
+#[serde(deny_unknown_fields, expecting = "an object with the new dates")]
+struct RenewalDates {
+    contract_end: Option<Date>,
+    maintenance_until: Option<Date>,
+}
+
+const NO_DATES: &str = "a renewal moves dates: add contract_end, maintenance_until or both";
 
 pub(super) async fn preview(request: ApiRequest) -> Answer {
     let order = request.json::<OrderBody>()?.to_request()?;
@@ -92,7 +103,8 @@ pub(super) async fn place(request: ApiRequest) -> Answer {
 pub(super) async fn list(request: ApiRequest) -> Answer {
     let installation = request.required("installation")?;
     let page = request.office.order_page(installation, request.page()?).await?;
-    Ok(list_page(page.items.into_iter().map(order_json), page.next))
+    let orders: Vec<_> = page.items.into_iter().map(order_json).collect::<anyhow::Result<_>>()?;
+    Ok(list_page(orders.into_iter(), page.next))
 }
 
 impl OrderBody {
@@ -105,10 +117,16 @@ impl OrderBody {
         for (index, renewal) in self.renew.iter().cloned().enumerate() {
             let RenewalBody { set, contract_end, maintenance_until } = renewal;
             if contract_end.or(maintenance_until).is_none() {
-                let message = "a renewal moves dates: add contract_end, maintenance_until or both";
-                bail!(Invalid.of(&format!("renew[{index}]"), message));
+                bail!(Invalid.of(&format!("renew[{index}]"), NO_DATES));
             }
             changes.push(OrderChange::Renew { set, contract_end, maintenance_until });
+        }
+        if let Some(RenewalDates { contract_end, maintenance_until }) = self.renew_all {
+            ensure!(
+                contract_end.or(maintenance_until).is_some(),
+                Invalid.of("renew_all", NO_DATES)
+            );
+            changes.push(OrderChange::RenewAll { contract_end, maintenance_until });
         }
         changes.extend(self.remove.iter().cloned().map(OrderChange::Remove));
         changes.extend(self.undo.clone().map(OrderChange::Undo));
@@ -122,7 +140,8 @@ impl OrderBody {
 }
 
 /// A stored order looks like its request.
-fn order_json(order: Order) -> Value {
+fn order_json(order: Order) -> anyhow::Result<Value> {
+    let description = order.describe()?;
     let Order { reference, contact_days, changes, serial, placed_at, .. } = order;
     let mut body = OrderBody { reference, contact_days, ..OrderBody::default() };
     for change in changes {
@@ -137,10 +156,14 @@ fn order_json(order: Order) -> Value {
             OrderChange::Renew { set, contract_end, maintenance_until } => {
                 body.renew.push(RenewalBody { set, contract_end, maintenance_until });
             }
+            OrderChange::RenewAll { contract_end, maintenance_until } => {
+                body.renew_all = Some(RenewalDates { contract_end, maintenance_until });
+            }
         }
     }
     let mut document = json!(body);
     document["serial"] = serial.into();
     document["placed_at"] = json!(timestamp(placed_at));
-    document
+    document["description"] = description.into();
+    Ok(document)
 }

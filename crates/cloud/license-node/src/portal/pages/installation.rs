@@ -2,7 +2,6 @@
 
 use leasehold_office::access::Permission;
 use leasehold_office::calendar::today;
-use leasehold_office::contracts::issuer::OrderChange;
 use leasehold_office::notices::silence::Silence;
 use leasehold_office::operations::overview::{InstallationOverview, Urgency};
 use leasehold_office::store::sales::{self, Order};
@@ -10,7 +9,7 @@ use leasehold_office::store::search::EventScope;
 use leasehold_office::text::join;
 use leasehold_pages::{Block, Cell, ConcernView, Input, Page, Section, Table, Tone};
 use leasehold_types::entitlement::calendar::ContractPhase;
-use leasehold_types::entitlement::{Date, LicenseSet, UNLIMITED_AUTONOMY_S};
+use leasehold_types::entitlement::{LicenseSet, UNLIMITED_AUTONOMY_S};
 
 use super::attention::{days_left_cell, events_table};
 use super::cells::{
@@ -39,7 +38,7 @@ pub(super) async fn page(visit: &Visit) -> anyhow::Result<Page> {
         Section::new("Clusters", [Block::Table(clusters_table(visit, &overview))]),
         codes::section(visit, &overview),
         usage::section(visit, &mut snapshot, &overview).await?,
-        Section::new("Orders", [Block::Table(orders_table(&orders).apply_query(&visit.fields))]),
+        Section::new("Orders", [Block::Table(orders_table(&orders)?.apply_query(&visit.fields))]),
         support::report_section(visit),
         Section::new("Events", [Block::Table(events)]),
     ];
@@ -156,32 +155,15 @@ fn clusters_table(visit: &Visit, overview: &InstallationOverview) -> Table {
         .apply_query(&visit.fields)
 }
 
-fn orders_table(orders: &[Order]) -> Table {
-    let rows = orders.iter().rev().map(|order| {
-        let changes: Vec<String> = order.changes.iter().map(describe_change).collect();
-        [
+fn orders_table(orders: &[Order]) -> anyhow::Result<Table> {
+    let mut rows = Vec::new();
+    for order in orders.iter().rev() {
+        rows.push([
             time_cell(order.placed_at),
             text_cell(&order.reference),
-            text_cell(&changes.join("; ")),
+            text_cell(&order.describe()?),
             order.serial.into(),
-        ]
-    });
-    Table::new("orders", &["Placed", "Reference", "Changes", "#Entitlement"], rows)
-}
-
-fn describe_change(change: &OrderChange) -> String {
-    match change {
-        OrderChange::Put(set) => {
-            format!("{}: {}, {} to {}", set.name, describe_units(set), set.starts, set.contract_end)
-        }
-        OrderChange::Undo(reference) => format!("undoes {reference}"),
-        OrderChange::End => "ends the installation".to_owned(),
-        OrderChange::Remove(set) => format!("{set}: removed"),
-        OrderChange::Units { set, feature, delta } => format!("{set}: {delta:+} {feature}"),
-        OrderChange::Renew { set, contract_end, maintenance_until } => {
-            let until = |what, day: &Option<Date>| day.map(|day| format!("{what} until {day}"));
-            let days = [until("contract", contract_end), until("maintenance", maintenance_until)];
-            format!("{set}: {}", join(days.iter().flatten()))
-        }
+        ]);
     }
+    Ok(Table::new("orders", &["Placed", "Reference", "Changes", "#Entitlement"], rows))
 }

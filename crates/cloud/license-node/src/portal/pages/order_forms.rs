@@ -27,6 +27,7 @@ pub(super) enum OrderKind {
     NewSet,
     Units,
     Renew,
+    RenewAll,
     NextTerm,
     Replace,
     Remove,
@@ -48,6 +49,7 @@ impl FromStr for OrderKind {
             NewSet,
             Units,
             Renew,
+            Self::RenewAll,
             NextTerm,
             Replace,
             Remove,
@@ -70,6 +72,7 @@ impl OrderKind {
             Self::NewSet => ("new", "New set"),
             Self::Units => ("units", "More or fewer units"),
             Self::Renew => ("renew", "Renew"),
+            Self::RenewAll => ("renew-all", "Renew all sets"),
             Self::NextTerm => ("next", "Renew with other units"),
             Self::Replace => ("replace", "Change features or terms"),
             Self::Remove => ("remove", "Remove"),
@@ -88,6 +91,9 @@ impl OrderKind {
             }
             Self::Units => "Type +20 for 20 more units, or -20 for fewer. Later terms change, too.",
             Self::Renew => "The set keeps its units until the new last day.",
+            Self::RenewAll => {
+                "All sets keep their units until the new last day. A trial that is over stays over."
+            }
             Self::NextTerm => "The current term stays in force until the first day of this one.",
             Self::Replace => "This replaces the whole set, so keep the features that stay.",
             Self::Remove => "This takes back the set and its later terms.",
@@ -147,6 +153,7 @@ impl OrderKind {
                 }
             }
             Self::Renew => fields.extend(end_fields(visit, Some(last()?))),
+            Self::RenewAll => fields.extend(end_fields(visit, None)),
             Self::Remove | Self::End => {}
             Self::Undo => fields.push(visit.field("undo", "Order to undo", "", Input::Required)),
             // A browser can't be given a file back, so the person corrects its text.
@@ -179,6 +186,10 @@ impl OrderKind {
                 contract_end: Some(visit.parse("contract_end")?),
                 maintenance_until: Some(visit.parse("maintenance_until")?),
             }],
+            Self::RenewAll => vec![OrderChange::RenewAll {
+                contract_end: Some(visit.parse("contract_end")?),
+                maintenance_until: Some(visit.parse("maintenance_until")?),
+            }],
             Self::Undo => vec![OrderChange::Undo(visit.fields.text("undo").to_owned())],
             Self::End => vec![OrderChange::End],
             Self::Remove => vec![OrderChange::Remove(visit.parse("set")?)],
@@ -198,10 +209,34 @@ impl OrderKind {
     }
 }
 
-/// Moves the office's rejection of units to the field of their feature, if only one changes.
-pub(super) fn locate_rejection(error: anyhow::Error, request: &OrderRequest) -> anyhow::Error {
-    let [OrderChange::Units { feature, .. }] = &request.changes[..] else { return error };
-    rename_field(error, "units", &format!("{UNITS_PREFIX}{feature}"))
+/// Moves the office's rejection of units or dates to its field, and names the control that helps.
+pub(super) fn locate_rejection(mut error: anyhow::Error, request: &OrderRequest) -> anyhow::Error {
+    let Some(rejection) = error.downcast_mut::<Rejection>() else { return error };
+    let [replace, next_term, remove] = [OrderKind::Replace, OrderKind::NextTerm, OrderKind::Remove]
+        .map(|kind| kind.name_and_label().1);
+    let names_term = rejection.message.contains("term of");
+    let advice = match rejection.field.as_str() {
+        "units" if names_term => format!(
+            "To change one term or to drop a feature, use “{replace}” for the current term, or \
+             “{next_term}” for a later one. To drop the whole set, use “{remove}”"
+        ),
+        "renew" if names_term => {
+            format!("Type a later day. To shorten the current term, use “{replace}”")
+        }
+        _ => String::new(),
+    };
+    if !advice.is_empty() {
+        rejection.message = format!("{}. {advice}", rejection.message);
+    }
+    let is_named = |feature| rejection.message.contains(&format!(" {feature} "));
+    let changed = request.changes.iter().find_map(|change| {
+        let OrderChange::Units { feature, .. } = change else { return None };
+        (request.changes.len() == 1 || is_named(feature)).then_some(feature)
+    });
+    match changed {
+        Some(feature) => rename_field(error, "units", &format!("{UNITS_PREFIX}{feature}")),
+        None => rename_field(error, "renew", "contract_end"),
+    }
 }
 
 pub(super) fn sets_file(visit: &Visit) -> Result<SetsFile, Rejection> {
@@ -308,7 +343,6 @@ fn parse_set(visit: &Visit, name_field: &str) -> Result<LicenseSet, Rejection> {
 
 /// The office checks the set, too, but doesn't know the fields of the form.
 fn check_set(set: &LicenseSet) -> Result<(), Rejection> {
-    use InvalidEntitlement as Invalid;
     let alone = Entitlement {
         format: FORMAT,
         cluster: ClusterId::default(),
@@ -318,34 +352,67 @@ fn check_set(set: &LicenseSet) -> Result<(), Rejection> {
         contact_days: CONTACT_DAYS_MIN,
         sets: vec![set.clone()],
     };
-    let Err(error) = alone.validate() else { return Ok(()) };
-    let field = match error {
-        Invalid::EndBeforeStart { .. } => {
-            return Err(invalid("contract_end", "the last day is before the first day"));
+    alone.validate().map_err(|error| in_words_of_form(&error))
+}
+
+/// Names fields by their labels, and not by the keys of a sets file.
+fn in_words_of_form(error: &InvalidEntitlement) -> Rejection {
+    use InvalidEntitlement as Invalid;
+    match error {
+        Invalid::EndBeforeStart { starts, .. } => {
+            invalid("contract_end", format!("the last day is before the first day, {starts}"))
         }
-        Invalid::BurstWithSites { .. } => "kind",
-        Invalid::BackupWithoutCovers { .. }
-        | Invalid::ProductionWithCovers { .. }
-        | Invalid::DuplicateCover { .. }
-        | Invalid::AnyWithOtherSites { .. }
-        | Invalid::HomeIsCovered { .. } => "covers",
-        Invalid::AutonomyWithoutHome { .. }
-        | Invalid::UnlimitedWithoutHome { .. }
-        | Invalid::TimedBackupAutonomy { .. }
-        | Invalid::Autonomy { .. } => "autonomy_s",
-        Invalid::NoFeatures { .. }
-        | Invalid::TooManyFeatures { .. }
-        | Invalid::DuplicateFeature { .. }
-        | Invalid::Units { .. } => "features",
+        Invalid::BurstWithSites { .. } => invalid(
+            "kind",
+            "a burst set serves all sites: clear “Sites that a backup covers”, “Home site” and \
+             “Autonomy in seconds”",
+        ),
+        Invalid::BackupWithoutCovers { .. } => invalid(
+            "covers",
+            "a backup set needs the sites that it covers: type their names, or any",
+        ),
+        Invalid::ProductionWithCovers { .. } => {
+            invalid("covers", "only a backup set covers sites: clear this field, or change “Kind”")
+        }
+        Invalid::DuplicateCover { site, .. } => invalid("covers", format!("type {site} only once")),
+        Invalid::AnyWithOtherSites { .. } => {
+            invalid("covers", "type either any, or the names of sites")
+        }
+        Invalid::HomeIsCovered { site, .. } => invalid(
+            "covers",
+            format!("a set can't cover its own home: remove {site} here, or from “Home site”"),
+        ),
+        Invalid::AutonomyWithoutHome { .. } | Invalid::UnlimitedWithoutHome { .. } => invalid(
+            "autonomy_s",
+            "an autonomy needs a home: fill in “Home site”, or clear this field",
+        ),
+        Invalid::TimedBackupAutonomy { .. } => {
+            invalid("autonomy_s", "a backup set has no timed autonomy: type unlimited, or nothing")
+        }
+        Invalid::Autonomy { max, .. } => {
+            invalid("autonomy_s", format!("expected 1 to {max} seconds, or unlimited"))
+        }
+        Invalid::NoFeatures { .. } => {
+            invalid("features", "type at least one feature with its units")
+        }
+        Invalid::TooManyFeatures { max, .. } => {
+            invalid("features", format!("expected at most {max} features"))
+        }
+        Invalid::DuplicateFeature { feature, .. } => {
+            invalid("features", format!("{feature} is listed twice: add its units up in one line"))
+        }
+        Invalid::Units { feature, max, .. } => invalid(
+            "features",
+            format!("{feature} needs 1 to {max} units: to drop the feature, delete its line"),
+        ),
         Invalid::Format { .. }
         | Invalid::SerialZero
         | Invalid::CustomerLength { .. }
         | Invalid::CustomerNotPrintable { .. }
         | Invalid::ContactDays { .. }
         | Invalid::TooManySets { .. }
-        | Invalid::DuplicateSet { .. } => "sets",
-    };
-    Err(invalid(field, error))
+        | Invalid::DuplicateSet { .. } => invalid("sets", error),
+    }
 }
 
 /// Reads `asr.tier1 200`, also as two cells from a spreadsheet, or with `=` or `:` between them.

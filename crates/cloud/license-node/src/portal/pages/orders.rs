@@ -93,11 +93,10 @@ fn choice_page(installation: &Installation, sets: &[LicenseSet]) -> Page {
     });
     let table = Table::new("changes", &["Set", "Order"], rows)
         .with_empty_text("Licenses come in sets. Begin with a new set.");
-    let others = Block::Buttons(
-        [NewSet, File, ContactDays, OrderKind::Undo, OrderKind::End]
-            .map(|kind| button(kind, ""))
-            .into(),
-    );
+    let renew_all = (!sets.is_empty()).then_some(OrderKind::RenewAll);
+    let others =
+        renew_all.into_iter().chain([NewSet, File, ContactDays, OrderKind::Undo, OrderKind::End]);
+    let others = Block::Buttons(others.map(|kind| button(kind, "")).collect());
     Page::new(
         installation_title(installation),
         [Section::new("What does the customer order?", [Block::Table(table), others])],
