@@ -27,7 +27,7 @@ createDatabase: true
 
 # The volume for SQLite, which doesn't work on NFS. `helm uninstall` keeps it.
 persistence:
-  size: 10Gi
+  size: 20Gi
   storageClass: ""
   existingClaim: ""
 
@@ -82,7 +82,7 @@ extraContainers: []
 backup:
   enabled: true
   schedule: "17 2 * * *"
-  size: 150Gi
+  size: 200Gi
   storageClass: ""
   existingClaim: ""
 

@@ -27,7 +27,7 @@ def test_one_form_renews_all_sets_and_errors_name_the_term(office, staff):
 
     next_term = {"Last day": "2099-12-31", "Maintenance": "2099-12-31", "Features": "asr.tier2 2"}
     preview("Renew with other units", next_term | {"Autonomy": 60})
-    sales.is_rejected("Autonomy in seconds", "60", "“Home site”")
+    sales.is_rejected("Autonomy in seconds", "60", "type unlimited, or nothing")
     sales.fill({"Autonomy": "", "Home site": ""}, "Preview")
     sales.field("I accept").check()
     sales.press("Place the order")

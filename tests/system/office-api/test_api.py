@@ -175,6 +175,7 @@ def test_bad_input_gets_an_error_with_its_field_and_changes_nothing(node, instal
         (orders, order(units=units(2**63 - 1)), 422, "units"),
         (orders, order(renew=[{"set": "production"}]), 422, "renew[0]"),
         (orders, order(renew=[{"set": "production", "contract_end": "2019-01-01"}]), 422, "renew"),
+        (orders, order(renew_all={}), 422, "renew_all"),
         (orders, order(remove=["other"]), 409, "remove"),
         (orders, order(contact_days=59), 422, "contact_days"),
         ("/events", {}, 405, None),

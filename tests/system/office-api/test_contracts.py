@@ -126,3 +126,14 @@ def test_staff_finds_moves_ends_and_undoes_in_the_pages(node, installation):
         preview = submit("/order", browser.get(f"{site}/order?id={number}&what={kind}"), **typed)
         submit("/order", preview, accept_losses="yes")
         assert len(node.get(installation)["sets"]) == count
+
+
+def test_one_order_renews_all_sets(node, installation):
+    spare = license_set(name="spare", kind="backup", covers=["any"])
+    node.post(f"{installation}/orders", order(sets=[spare]))
+    dates = {"contract_end": "2095-12-31", "maintenance_until": "2095-12-31"}
+    node.post(f"{installation}/orders", order(renew_all=dates))
+    assert [it["contract_end"] for it in node.get(installation)["sets"]] == ["2095-12-31"] * 2
+    listed = list(node.all(f"{installation}/orders"))[-1]
+    assert listed["renew_all"] == dates
+    assert listed["description"].startswith("all sets: contract until 2095-12-31")

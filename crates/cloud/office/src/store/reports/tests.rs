@@ -142,8 +142,7 @@ async fn receive(office: &Office, vault: &Vault, report: &Report) {
         transaction.commit().await.unwrap();
     }
     let digest = Report::digest(&report.payload());
-    let mut reply = VendorReply::new(cluster, series, seq, digest, ReportVerdict::Accepted);
-    reply.certificate = report.proof_key.map(|key| vault.certify(cluster, key).to_text());
+    let reply = VendorReply::new(cluster, series, seq, digest, ReportVerdict::Accepted);
     let mut transaction = office.store.write(SERVER_ACTOR).await.unwrap();
     usage::merge(&mut transaction, report).await.unwrap();
     store(&mut transaction, report, digest, &vault.sign_reply(&reply)).await.unwrap();
@@ -198,7 +197,7 @@ fn daily_report(customer: u8, seq: u64, day: Date, (features, sets): (u64, u64))
     let report = json!({
         "format": Report::FORMAT, "cluster": hex::encode(&Sha256::digest([customer])[16..]),
         "series": series, "seq": seq, "serial": 1, "keys": 1,
-        "reply_key": key("reply"), "identity": key("identity"), "proof_key": key("proof"),
+        "reply_key": key("reply"), "identity": key("identity"),
         "reads": { "entitlement": 2, "keys": 1 }, "from": yesterday, "to": day,
         "nodes": [node, node, node], "engines": [{ "version": "14.1.100" }],
         "usage": rows("total", 3 * seq), "backup": [], "sets": by_set.collect::<Vec<_>>(),
