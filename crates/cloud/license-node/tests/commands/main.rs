@@ -6,6 +6,7 @@
 //! * `forms`: the forms of the pages, sent twice or from a stale page.
 //! * `mistakes`: commands with the wrong user, file or cluster.
 //! * `office`: names, support, events, statements, legacy installations and offline keys.
+//! * `orders`: renewals of all sets, and the words for orders and their errors.
 //! * `postgres`: moves, backups and outages of PostgreSQL.
 
 mod business;
@@ -15,6 +16,7 @@ mod flow;
 mod forms;
 mod mistakes;
 mod office;
+mod orders;
 mod postgres;
 mod safe_defaults;
 mod scripts;
