@@ -101,7 +101,7 @@ pub(crate) enum OfficeCommand {
     /// Adds, shows and lists installations. An installation is what a customer runs as one cluster.
     #[command(subcommand)]
     Installation(InstallationCommand),
-    /// Places and lists orders. The cluster gets the changes in the reply to its next report.
+    /// Places and lists orders. A connected cluster gets the changes within an hour.
     #[command(subcommand)]
     Order(OrderCommand),
     /// Makes an activation code, and shows it this one time. It enrolls one cluster, once.

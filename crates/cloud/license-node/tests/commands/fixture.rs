@@ -117,7 +117,9 @@ impl TestLicenseNode {
     }
 
     pub(crate) fn json(&self, line: &str) -> Value {
-        serde_json::from_str(&self.type_in(&format!("{line} --json"))).expect("JSON")
+        let output = self.output(&words(&format!("{line} --json")));
+        assert!(output.status.success(), "{line}: {output:?}");
+        serde_json::from_slice(&output.stdout).expect("JSON")
     }
 
     #[track_caller]

@@ -160,7 +160,7 @@ fn months_are_closed_once_and_in_sequence() {
     node.write("preview", node.type_in("statement close 2026-01 --dry-run --json"));
     node.write("january", utf_16(&node.type_in("statement close 2026-01 --json")));
     node.write("part", node.type_in("statement show 2026-01 --customer Bank --json"));
-    node.assert_refuses("statement close 2026-01", "never change");
+    assert_eq!(node.json("statement close 2026-01")["changed"], false);
     node.assert_refuses("statement close 2026-03", "2026-02 is not closed");
     node.write("february", node.type_in("statement close 2026-02 --json"));
 

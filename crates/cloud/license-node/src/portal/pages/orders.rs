@@ -155,7 +155,7 @@ fn placed_page(visit: &Visit, installation: &Installation, placed: &PlacedOrder)
     let mut blocks = vec![Block::notice(Tone::Good, text)];
     blocks.extend(match &placed.delivery {
         Delivery::NextReport(_) => vec![Block::text(
-            "The cluster gets it with its next report, or at once with `leasehold cloud sync`.",
+            "The cluster gets it within an hour, or at once with `leasehold cloud sync`.",
         )],
         Delivery::Reconciliation(_) => vec![Block::notice(
             Tone::Warn,
@@ -171,7 +171,7 @@ fn placed_page(visit: &Visit, installation: &Installation, placed: &PlacedOrder)
         Delivery::Migration(Some(code)) => vec![
             Block::Text(format!(
                 "The customer must migrate, with this activation code. It is valid for \
-                 {DEFAULT_VALID_DAYS} days, replaces any earlier one, and can't be shown again."
+                 {DEFAULT_VALID_DAYS} days, and replaces any earlier one. Copy it before you leave this page."
             )),
             Block::Verbatim(code.to_string()),
         ],
