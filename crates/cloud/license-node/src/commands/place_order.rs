@@ -1,7 +1,7 @@
 //! `license-node order place`: reads the order from options and a file, prints its preview, asks for
 //! confirmation on a terminal, and places it. No transaction is open while a person reads.
 
-use std::io::{IsTerminal as _, Write};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::{bail, ensure};
@@ -18,7 +18,7 @@ use leasehold_types::entitlement::Date;
 use leasehold_types::limits::ENTITLEMENT_BYTES_MAX;
 use leasehold_types::names::{FeatureId, SetName};
 
-use super::console::Console;
+use super::console::{Console, confirm};
 
 #[derive(Args)]
 pub(crate) struct OrderOptions {
@@ -35,14 +35,18 @@ pub(crate) struct OrderOptions {
     #[arg(long, value_name = "SET:FEATURE=±UNITS", value_parser = parse_units_change, allow_hyphen_values = true)]
     units: Vec<OrderChange>,
     /// A set whose dates `--contract-end` and `--maintenance-until` change. May be repeated.
-    #[arg(long, value_name = "SET")]
+    #[arg(long, value_name = "SET", group = "renewal")]
     renew: Vec<SetName>,
-    /// The last day on which the sets of `--renew` grant licenses.
-    #[arg(long, value_name = "YYYY-MM-DD", requires = "renew")]
+    /// Renews all sets, including backup and burst sets. No date moves back, and a trial that is
+    /// over stays over.
+    #[arg(long, group = "renewal")]
+    renew_all: bool,
+    /// The last day on which the renewed sets grant licenses.
+    #[arg(long, value_name = "YYYY-MM-DD", requires = "renewal")]
     contract_end: Option<Date>,
-    /// The last day of software maintenance for the sets of `--renew`. Engines that are built later
+    /// The last day of software maintenance for the renewed sets. Engines that are built later
     /// get no licenses from these sets.
-    #[arg(long, value_name = "YYYY-MM-DD", requires = "renew")]
+    #[arg(long, value_name = "YYYY-MM-DD", requires = "renewal")]
     maintenance_until: Option<Date>,
     /// Removes a set. May be repeated.
     #[arg(long, value_name = "SET")]
@@ -93,14 +97,9 @@ pub(super) async fn place(
         out.set_differs(true);
         return Ok(writeln!(out, "nothing was changed, because of --dry-run")?);
     }
-    let has_terminal = std::io::stdin().is_terminal() && stderr.is_terminal();
-    let needs_confirmation = has_terminal && !options.yes && !out.is_json;
+    let needs_confirmation = out.can_ask() && !options.yes;
     if needs_confirmation {
-        write!(stderr, "Place this order? [y/N] ")?;
-        let mut answer = String::new();
-        std::io::stdin().read_line(&mut answer)?;
-        let is_confirmed = ["y", "yes"].contains(&answer.trim().to_lowercase().as_str());
-        ensure!(is_confirmed, "the order was not placed");
+        ensure!(confirm("Place this order?")?, "the order was not placed");
     }
     let fingerprint = needs_confirmation.then_some(preview.fingerprint.as_str());
     let accepts_losses = needs_confirmation || options.accept_losses;
@@ -138,13 +137,12 @@ impl OrderOptions {
         let changes = &mut request.changes;
         changes.extend(self.undo.clone().map(OrderChange::Undo));
         changes.extend(self.end.then_some(OrderChange::End));
-        if !self.renew.is_empty() && self.contract_end.or(self.maintenance_until).is_none() {
+        let renews = self.renew_all || !self.renew.is_empty();
+        if renews && self.contract_end.or(self.maintenance_until).is_none() {
             bail!("--renew moves dates: add --contract-end, --maintenance-until or both");
         }
-        let changes_no_set = changes.is_empty()
-            && self.units.is_empty()
-            && self.renew.is_empty()
-            && self.remove.is_empty();
+        let changes_no_set =
+            changes.is_empty() && self.units.is_empty() && !renews && self.remove.is_empty();
         if changes_no_set && self.contact_days.is_none() {
             bail!(
                 "the order changes nothing: give --sets, --units, --renew, --remove or --contact-days"
@@ -153,6 +151,10 @@ impl OrderOptions {
         changes.extend(self.units.iter().cloned());
         changes.extend(self.renew.iter().cloned().map(|set| OrderChange::Renew {
             set,
+            contract_end: self.contract_end,
+            maintenance_until: self.maintenance_until,
+        }));
+        changes.extend(self.renew_all.then_some(OrderChange::RenewAll {
             contract_end: self.contract_end,
             maintenance_until: self.maintenance_until,
         }));

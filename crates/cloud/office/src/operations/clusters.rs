@@ -8,6 +8,7 @@ use leasehold_types::exchange::{BackupUse, PublicKey, ReportedHolder};
 use leasehold_types::names::{ClusterId, Series};
 
 use super::Office;
+use super::submission::fingerprint;
 use crate::calendar::timestamp;
 use crate::contracts::issuer::OrderChange;
 use crate::event::{Activity, AsText, ClusterFlag};
@@ -19,7 +20,7 @@ use crate::store::sales::{self, Installation};
 use crate::store::series::{self, SeriesTotals};
 use crate::store::unknown_clusters::{self, UnknownClusterRecord};
 use crate::store::usage::{self, UsageDetail, UsageRow};
-use crate::store::{Connection, events, flags, serials};
+use crate::store::{Connection, events, flags, reports, serials};
 use crate::text::quoted;
 
 pub struct ListedCluster {
@@ -110,7 +111,7 @@ impl Office {
         cluster: ClusterId,
         visit: impl FnMut(&[u8]) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        clusters::for_each_report(&mut *self.store.read().await?, cluster, visit).await
+        reports::for_each(&mut *self.store.read().await?, cluster, visit).await
     }
 
     /// Calls `visit` with the billed usage of each cluster, or of each cluster of one customer.
@@ -225,7 +226,14 @@ impl Office {
     /// Returns the serial of the entitlement that the cluster gets for that reason, if any.
     pub async fn reconcile(&self, cluster: ClusterId) -> anyhow::Result<Option<u64>> {
         let mut transaction = self.write().await?;
+        if self.first_result(&mut transaction).await?.is_some() {
+            return Ok(None);
+        }
         let cluster = clusters::get(&mut transaction, cluster).await?;
+        self.check_shown(
+            &flags_fingerprint(&mut transaction, cluster.id).await?,
+            "the flags have changed since you opened the form",
+        )?;
         let Installation { id, serial, .. } =
             sales::installation(&mut transaction, cluster.installation).await?;
         let flags = flags::of_cluster(&mut transaction, cluster.id).await?;
@@ -251,7 +259,7 @@ impl Office {
         for flag in flags {
             flags::clear(&mut transaction, &cluster, flag).await?;
         }
-        transaction.commit().await?;
+        self.commit(transaction).await?;
         Ok(new_serial)
     }
 
@@ -299,6 +307,14 @@ impl Office {
         events::record(&mut transaction, installation, &event).await?;
         transaction.commit().await
     }
+}
+
+/// What a form for [`Office::reconcile`] has shown.
+pub async fn flags_fingerprint(
+    connection: &mut Connection,
+    cluster: ClusterId,
+) -> anyhow::Result<String> {
+    fingerprint(&flags::with_times(connection, cluster).await?)
 }
 
 /// Fails if the installation's cluster has reported since the unknown cluster `successor` appeared.

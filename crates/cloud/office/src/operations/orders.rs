@@ -10,15 +10,16 @@ use leasehold_types::entitlement::{Date, Entitlement, InvalidEntitlement, Licens
 use leasehold_types::exchange::ActivationCode;
 use leasehold_types::limits::ENTITLEMENT_BYTES_MAX;
 use leasehold_types::names::{ClusterId, FeatureId};
-use sha2::{Digest as _, Sha256};
 
 use super::Office;
 use super::paid_twice::order_warnings;
+use super::submission::fingerprint;
 use crate::calendar::today;
 use crate::contracts::effects::{
     describe_new_features, describe_other_changes, maintenance_losses, renewal_losses, unit_changes,
 };
 use crate::contracts::issuer::{self, OrderChange};
+use crate::contracts::renewals::left_behind;
 use crate::contracts::undo::{SoldTerms, undo_order};
 use crate::event::{AsText, ClusterFlag, Notice};
 use crate::paging::{ListPage, PageRequest};
@@ -26,7 +27,7 @@ use crate::rejection::RejectionKind::{Conflict, Invalid};
 use crate::rejection::{Rejecting as _, Rejection};
 use crate::store::codes::{self, CodeKind, DEFAULT_VALID_DAYS};
 use crate::store::sales::{self, Installation, NewOrder, Order};
-use crate::store::{Connection, WriteTransaction, clusters, flags};
+use crate::store::{Connection, WriteTransaction, clusters, flags, reports};
 use crate::text::{check_name, quoted};
 
 pub struct OrderRequest {
@@ -75,7 +76,7 @@ pub enum Delivery {
     Reconciliation(ClusterId),
     Enrollment,
     /// A legacy installation never changes. A new cluster gets the order, with this code.
-    /// A repeated order lacks the code, because codes are not stored.
+    /// A repeated order has the code only if the same form has made it, because codes are not stored.
     Migration(Option<ActivationCode>),
 }
 
@@ -133,7 +134,10 @@ impl Office {
             && let Some((delivery, cluster)) = &first.delivery
         {
             request.check_repeats(installation, &first)?;
-            let delivery = Delivery::from_parts(delivery, *cluster)?;
+            let mut delivery = Delivery::from_parts(delivery, *cluster)?;
+            if let Delivery::Migration(code) = &mut delivery {
+                *code = self.first_code(&mut transaction).await?;
+            }
             return Ok(PlacedOrder {
                 serial: first.serial,
                 delivery,
@@ -149,7 +153,7 @@ impl Office {
             // The end also reaches a retired cluster.
             delivery_to(&mut transaction, plan.installation.cluster).await?
         } else {
-            arrange_delivery(&mut transaction, &plan.installation).await?
+            arrange_delivery(&mut transaction, &plan.installation, self.new_code()?).await?
         };
         sales::set_delivery(&mut transaction, reference, delivery.to_parts()).await?;
         transaction.commit().await?;
@@ -202,6 +206,31 @@ impl OrderRequest {
         Ok(())
     }
 
+    /// An order for units or dates names a contract, so the error must say which term is in the way.
+    fn reject(&self, error: &InvalidEntitlement, sets: &[LicenseSet]) -> Rejection {
+        let field = self.field_of(error);
+        let term = |name| sets.iter().find(|set| set.name == name);
+        if let InvalidEntitlement::Units { set, feature, units, max } = error
+            && let Some(set) = term(set.clone()).filter(|_| field == "units")
+        {
+            let term = issuer::describe_term(set);
+            let message = format!(
+                "in {term}, {feature} with units = {units} is out of range: expected 1 to {max}"
+            );
+            return Invalid.of(field, message).hint("to change that term alone, use --sets");
+        }
+        if let InvalidEntitlement::EndBeforeStart { set, starts, contract_end } = error
+            && let Some(set) = term(set.clone()).filter(|_| field == "renew")
+        {
+            let message = format!(
+                "the last term of {} starts on {starts}, so it can't end on {contract_end}",
+                set.contract_name()
+            );
+            return Invalid.of(field, message).hint("to end an earlier term, use --sets");
+        }
+        Invalid.of(field, error.to_string())
+    }
+
     /// Returns the part of the order that has made its entitlement invalid.
     fn field_of(&self, error: &InvalidEntitlement) -> &'static str {
         if matches!(error, InvalidEntitlement::ContactDays { .. }) {
@@ -217,6 +246,7 @@ impl OrderRequest {
             }
             OrderChange::Put(_)
             | OrderChange::Remove(_)
+            | OrderChange::RenewAll { .. }
             | OrderChange::Undo(_)
             | OrderChange::End => None,
         });
@@ -288,7 +318,7 @@ async fn plan(
         terms_after(connection, &installation, request, &terms).await?;
     let next =
         Entitlement { serial: current.serial + 1, issued: today, contact_days, sets, ..current };
-    next.validate().map_err(|error| Invalid.of(request.field_of(&error), error.to_string()))?;
+    next.validate().map_err(|error| request.reject(&error, &next.sets))?;
     check_cluster_reads(connection, &next).await?;
     // The size doesn't depend on the key.
     let bytes = next.sign(&SigningKey::from_bytes(&[0; 32])).len();
@@ -331,7 +361,8 @@ async fn terms_after(
             OrderChange::Put(_)
             | OrderChange::Remove(_)
             | OrderChange::Units { .. }
-            | OrderChange::Renew { .. } => {}
+            | OrderChange::Renew { .. }
+            | OrderChange::RenewAll { .. } => {}
         }
     }
     if request.changes.iter().any(|change| matches!(change, OrderChange::Units { .. }))
@@ -356,7 +387,7 @@ async fn check_cluster_reads(
     let cluster = next.cluster;
     if next.required_parser() > 1
         && clusters::find(connection, cluster).await?.is_some_and(|known| !known.is_retired)
-        && let Some(report) = clusters::newest_report(connection, cluster).await?
+        && let Some(report) = reports::newest(connection, cluster).await?
         && report.reads.entitlement < next.required_parser()
     {
         let message = format!(
@@ -371,10 +402,11 @@ async fn check_cluster_reads(
 async fn arrange_delivery(
     transaction: &mut WriteTransaction,
     installation: &Installation,
+    code: ActivationCode,
 ) -> anyhow::Result<Delivery> {
     if installation.legacy.is_some() {
         let kind = CodeKind::Ordinary { valid_days: DEFAULT_VALID_DAYS };
-        let code = codes::generate(transaction, installation.id, kind).await?;
+        codes::add(transaction, installation.id, kind, &code).await?;
         return Ok(Delivery::Migration(Some(code)));
     }
     let clusters = clusters::of_installation(transaction, installation.id).await?;
@@ -423,7 +455,7 @@ impl OrderPlan {
     fn fingerprint(&self) -> anyhow::Result<String> {
         let Self { installation, before, after, contact_days_after, .. } = self;
         let terms = (installation.id, before, installation.contact_days, after, contact_days_after);
-        Ok(hex::encode(Sha256::digest(serde_json::to_vec(&terms)?)))
+        fingerprint(&terms)
     }
 
     fn losses(&self) -> Vec<String> {
@@ -438,7 +470,7 @@ impl OrderPlan {
             .concat()
     }
 
-    /// Returns the lines of the preview: what changes, and which features no customer has yet.
+    /// Returns the lines of the preview: what changes, what stays behind, and which features no customer has yet.
     fn describe(&self, existing_features: &BTreeSet<FeatureId>) -> Vec<String> {
         let Self { installation, before, after, contact_days_after: days, today } = self;
         let mut lines = vec![format!("{}, {}:", installation.customer, installation.name)];
@@ -456,6 +488,7 @@ impl OrderPlan {
         if has_only_heading {
             lines.push("  nothing changes".to_owned());
         }
+        lines.extend(left_behind(before, after, *today));
         if let Some(legacy) = &installation.legacy {
             lines.push(format!("the legacy licenses of {legacy} stay as they are: to get this order, the customer must migrate"));
         }

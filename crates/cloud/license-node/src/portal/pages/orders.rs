@@ -93,11 +93,10 @@ fn choice_page(installation: &Installation, sets: &[LicenseSet]) -> Page {
     });
     let table = Table::new("changes", &["Set", "Order"], rows)
         .with_empty_text("Licenses come in sets. Begin with a new set.");
-    let others = Block::Buttons(
-        [NewSet, File, ContactDays, OrderKind::Undo, OrderKind::End]
-            .map(|kind| button(kind, ""))
-            .into(),
-    );
+    let renew_all = (!sets.is_empty()).then_some(OrderKind::RenewAll);
+    let others =
+        renew_all.into_iter().chain([NewSet, File, ContactDays, OrderKind::Undo, OrderKind::End]);
+    let others = Block::Buttons(others.map(|kind| button(kind, "")).collect());
     Page::new(
         installation_title(installation),
         [Section::new("What does the customer order?", [Block::Table(table), others])],
@@ -156,7 +155,7 @@ fn placed_page(visit: &Visit, installation: &Installation, placed: &PlacedOrder)
     let mut blocks = vec![Block::notice(Tone::Good, text)];
     blocks.extend(match &placed.delivery {
         Delivery::NextReport(_) => vec![Block::text(
-            "The cluster gets it with its next report, or at once with `leasehold cloud sync`.",
+            "The cluster gets it within an hour, or at once with `leasehold cloud sync`.",
         )],
         Delivery::Reconciliation(_) => vec![Block::notice(
             Tone::Warn,
@@ -172,7 +171,7 @@ fn placed_page(visit: &Visit, installation: &Installation, placed: &PlacedOrder)
         Delivery::Migration(Some(code)) => vec![
             Block::Text(format!(
                 "The customer must migrate, with this activation code. It is valid for \
-                 {DEFAULT_VALID_DAYS} days, replaces any earlier one, and can't be shown again."
+                 {DEFAULT_VALID_DAYS} days, and replaces any earlier one. Copy it before you leave this page."
             )),
             Block::Verbatim(code.to_string()),
         ],
