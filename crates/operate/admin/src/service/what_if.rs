@@ -335,7 +335,7 @@ mod tests {
         let response = what_if_without(central(), fails, [true, false, true]);
         assert_eq!(
             response.warnings[0],
-            "Without central no majority is left: nodes grant no licenses."
+            "Without central no majority is left: nodes grant no licenses. Node 2 is out of service already."
         );
         assert_eq!((response.votes_left, response.votes_needed), (1, 2));
         let response = what_if_without(central(), fails, [true; 3]);

@@ -415,7 +415,7 @@ fn example_what_if(votes_left: u32, warnings: &[&str]) -> what_if::WhatIfOutput 
         losses: vec![loss("asr.tier2", 38, 30, 0), loss("cpa", 38, 0, 26)],
         backup_in_ms: 15_100,
         frozen_for_ms: 40_650,
-        complete: false,
+        complete: true,
         warnings: warnings.iter().map(ToString::to_string).collect(),
         votes_left,
         votes_needed: 2,
@@ -438,7 +438,8 @@ fn what_if_says_first_that_no_majority_is_left_and_calls_nothing_covered() {
     let no_majority = "Without east no majority is left: nodes grant no licenses.";
     let losses = example_what_if(1, &[no_majority]);
     let text = losses.text();
-    assert_eq!(text.lines().next(), Some(no_majority));
+    assert!(text.starts_with("PROBLEM  Don't stop site east: no majority"), "{text}");
+    assert_eq!(text.lines().nth(1), Some(no_majority));
     assert!(!text.contains("covered") && text.contains("26 NOT COVERED"), "{text}");
     assert_eq!(losses.all_warnings().len(), 2);
 }

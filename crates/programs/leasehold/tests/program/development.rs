@@ -93,7 +93,7 @@ fn a_terminal_and_a_pipe_get_the_same_plain_words() {
         ("status", "--details", "FREE AT NODES"),
         ("node list", "STATE", "EPOCH"),
         ("failover status", "STATE", "OUTAGE"),
-        ("events", "node 1 is up", "opened its lease"),
+        ("events", "node dev is up", "opened its lease"),
     ] {
         for text in [at_terminal(command), at_terminal(&format!("{command} | cat"))] {
             assert!(text.contains(plain) && !text.contains(internal), "{text}");

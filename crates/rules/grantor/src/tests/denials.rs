@@ -12,7 +12,7 @@ use leasehold_ledger::command::Command;
 use leasehold_ledger::id::{AllocationId, Epoch, NodeId, RequestId};
 use leasehold_ledger::testing::fixture::*;
 use leasehold_ledger::units::Units;
-use leasehold_messages::{Denial, DenialKind, InvalidRequestField};
+use leasehold_messages::{Cause, Denial, DenialKind, InvalidRequestField};
 use leasehold_types::limits::{FEATURES_PER_CHECKOUT_MAX, UNITS_PER_LINE_MAX, WAIT_MS_MAX};
 
 use super::harness::*;
@@ -296,10 +296,13 @@ fn cases_with_history() -> Vec<CheckoutDenialCase> {
     vec![
         ("contact has lapsed", lapsed, two_units(), plain_denial(DenialKind::ContactLapsed)),
         (
-            "all in use here",
+            "too few are free",
             in_use_here,
             two_units(),
-            feature_denial(DenialKind::Exhausted, "cpa", 4, 5),
+            Denial {
+                cause: Some(Cause::TooFew),
+                ..feature_denial(DenialKind::Exhausted, "cpa", 4, 5)
+            },
         ),
         ("all in use elsewhere", in_use_elsewhere, two_units(), exhausted_by_silent_node(5)),
         ("draining", draining, two_units(), plain_denial(DenialKind::Draining)),

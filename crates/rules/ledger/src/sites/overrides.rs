@@ -112,7 +112,7 @@ mod tests {
     use crate::testing::fixture::*;
 
     #[test]
-    fn every_placement_by_operators_is_an_override_with_a_daily_reminder() {
+    fn a_placement_has_a_daily_reminder_only_at_the_levels_2_to_5() {
         let units = [("cpa", 10)];
         let sets = vec![
             with_home("east", production_set("main", &units)),
@@ -148,9 +148,11 @@ mod tests {
         ledger.level = crate::Level(1);
         apply_ok(&mut ledger, &Command::SetDay { day: date("2026-11-26") });
         assert_eq!(reminders(&ledger), 0, "a log of level 1 is replayed without it");
-        ledger.level = NEWEST_LEVEL;
-        apply_ok(&mut ledger, &Command::SetDay { day: date("2026-11-27") });
-        assert_eq!(reminders(&ledger), 1);
+        for (level, day) in [(crate::Level(5), "2026-11-27"), (NEWEST_LEVEL, "2026-11-28")] {
+            ledger.level = level;
+            apply_ok(&mut ledger, &Command::SetDay { day: date(day) });
+            assert_eq!(reminders(&ledger), 1);
+        }
     }
 
     /// Sets the time of day to a number of days after 1970.

@@ -28,7 +28,7 @@ pub(in crate::cli) struct SecretOptions {
     #[arg(long, value_name = "DIR", value_parser = parse_output_path)]
     out: PathBuf,
     /// Has no effect, because a second run never changes the files.
-    #[arg(long = "if-missing", hide = true)]
+    #[arg(long = "if-missing")]
     _if_missing: bool,
     #[command(flatten)]
     profile: ProfileOptions,

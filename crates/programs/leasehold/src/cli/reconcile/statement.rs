@@ -141,7 +141,7 @@ fn parse_csv(text: &str) -> anyhow::Result<(Date, bool, Vec<Line>)> {
         header.context("this is no statement of the vendor: it has no column `cpa_results`")?;
     let delimiter =
         (*b",;\t").into_iter().max_by_key(|it| header.bytes().filter(|byte| byte == it).count());
-    let table = String::from_iter(text.split_inclusive('\n').skip(title_lines));
+    let table = String::from_iter(text.lines().skip(title_lines).flat_map(|line| [line, "\n"]));
     let mut reader = csv::ReaderBuilder::new()
         .delimiter(delimiter.unwrap_or(b','))
         .trim(csv::Trim::All)
@@ -153,8 +153,8 @@ fn parse_csv(text: &str) -> anyhow::Result<(Date, bool, Vec<Line>)> {
         position(name).with_context(|| format!("the statement lacks the column `{name}`"))?;
     }
     let (mut months, mut lines) = (BTreeSet::new(), Vec::new());
-    for record in reader.records() {
-        let record = record?;
+    let mut record = csv::StringRecord::new();
+    while reader.read_record(&mut record)? {
         // A leading apostrophe keeps a spreadsheet from taking a name for a number.
         let cell = |name: &str| {
             position(name)
@@ -165,12 +165,7 @@ fn parse_csv(text: &str) -> anyhow::Result<(Date, bool, Vec<Line>)> {
         if cell("cluster").is_empty() && cell("feature").is_empty() {
             continue;
         }
-        let at_line = || {
-            format!(
-                "line {}",
-                record.position().map_or(0, csv::Position::line) + title_lines as u64
-            )
-        };
+        let at_line = || format!("line {}", reader.position().line() - 1 + title_lines as u64);
         months.insert(parse_month(cell("month")).with_context(at_line)?);
         lines.push(parse_line(cell).with_context(at_line)?);
     }
