@@ -12,6 +12,7 @@
 
 use leasehold_analysis::loss::FailureDomain;
 use leasehold_clock::Clock;
+use leasehold_display::format_some;
 use leasehold_ledger::command::Command;
 use leasehold_ledger::id::{NodeId, SetName, SiteName};
 use leasehold_ledger::time::Moment;
@@ -234,13 +235,18 @@ impl FailoverService {
             }
         }
         let trial = Trial::run(&self.context, &commands).await?;
-        if let Some((lost, departure)) = departure {
-            warnings.extend(
-                self.analyze_loss(&lost, departure)
-                    .await
-                    .into_iter()
-                    .flat_map(|loss| loss.warnings),
+        if let Some((lost, departure)) = departure
+            && let Ok(loss) = self.analyze_loss(&lost, departure).await
+        {
+            // Running calls take their frozen units along.
+            let lacking = loss.losses.iter().filter(|it| it.uncovered > it.frozen);
+            let lacking = format_some(
+                lacking.map(|it| format!("{} of {}", it.uncovered - it.frozen, it.feature)),
             );
+            warnings.extend(
+                (!lacking.is_empty()).then(|| format!("Running calls would lack {lacking}.")),
+            );
+            warnings.extend(loss.warnings);
         }
         let preview = trial.preview(warnings);
         Ok((trial, preview))

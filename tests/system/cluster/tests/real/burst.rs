@@ -96,6 +96,11 @@ async fn the_statement_has_the_time_above_the_bought_units_and_no_caller_is_deni
 async fn assert_cluster_shows(cluster: &mut Cluster, node: u64, bill: &str) {
     let months = run_admin(cluster, node, &["usage", "months", "--csv", "--by-set"]).await;
     assert_eq!(billed_lines(&months), billed_lines(bill));
+    let file = cluster.path("statement.csv").display().to_string();
+    std::fs::write(&file, bill).unwrap();
+    run_cli(cluster, node, "admin", &["usage", "reconcile", &file])
+        .await
+        .assert_exit(0, "Each line matches.");
     for command in ["totals", "days", "months"] {
         let csv = run_admin(cluster, node, &["usage", command, "--csv"]).await;
         assert!(csv.contains(&format!("{FEATURE},burst,burst_peak_sum,")), "{csv}");

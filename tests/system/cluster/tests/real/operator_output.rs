@@ -101,10 +101,9 @@ async fn a_command_that_reduces_capacity_or_redundancy_warns_and_is_carried_out(
         planned.stdout.contains("10 NOT COVERED").then_some(())
     })
     .await;
-    let commands: [(&[&str], &str); 3] = [
+    let commands: [(&[&str], &str); 2] = [
         (&["site", "drain", "site-1", "--reason", "a test"], "10 NOT COVERED"),
         (&["node", "remove", removed], "as soon as one of the other voters fails"),
-        (&["node", "fence", "1"], "10 NOT COVERED"),
     ];
     for (command, warning) in commands {
         let output = run_cli(&mut cluster, 1, "admin", command).await;

@@ -20,11 +20,11 @@ async fn run_json(cluster: &mut Cluster, line: &str) -> (i32, Value, Value) {
 
 async fn start() -> Cluster {
     let mut cluster = Cluster::prepare(ClusterSettings::standard());
-    let sets = vec![
+    let sets = [
         production_set("main", None, [("cpa", 9)]),
         backup_set("spare", &["site-2"], [("cpa", 9)]),
     ];
-    cluster.form_with_sets(3, sets).await;
+    cluster.form_with_sets(3, sets.into_iter().map(Result::unwrap).collect()).await;
     cluster
 }
 

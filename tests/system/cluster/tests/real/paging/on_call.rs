@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 
 use leasehold_cluster_tests::{
-    ChildGuard, Cluster, ClusterSettings, Dashboard, run_admin, run_cli, wait_until,
+    ChildGuard, Cluster, ClusterSettings, Dashboard, run_cli, wait_until,
 };
 use leasehold_local_cluster::ports::free_address;
 
