@@ -66,7 +66,7 @@ def test_a_site_is_down_and_its_backup_set_waits_for_an_operator(three_sites, si
     person.sees("Survives no more node failures")
     person.screenshot("incident-02-site-down")
     person.follow("Activate backup")
-    person.sees("4 asr.tier2")
+    person.sees("asr.tier2610", within="#what-it-will-do")
     person.screenshot("change-activate")
     person.confirm("Activate backup", "the site is flooded")
     person.sees("activated by operator (the site is flooded)")

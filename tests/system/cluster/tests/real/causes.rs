@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(40);
 const POLICY: &str = r#"
     [tenants]
     dialer = { clients = ["engine"], cap = { "cpa" = 2 } }
-    default = {}
+    menu = { clients = ["engine"] }
 "#;
 
 struct Scene {
@@ -129,10 +129,10 @@ async fn a_cap_too_few_units_and_a_full_pool_are_told_apart() {
     let mut scene = Scene::start(ClusterSettings::quick(), Vec::new()).await;
     let _capped = start_call(&scene.engine, "dialer", 2).await;
     scene.deny("dialer", "cpa", 1, DenialCause::Cap).await;
-    let text = scene.deny("default", "cpa", 4, DenialCause::TooFew).await;
+    let text = scene.deny("menu", "cpa", 4, DenialCause::TooFew).await;
     scene.sees_harm(text).await;
-    let _rest = start_call(&scene.engine, "default", 3).await;
-    let text = scene.deny("default", "cpa", 1, DenialCause::AllInUse).await;
+    let _rest = start_call(&scene.engine, "menu", 3).await;
+    let text = scene.deny("menu", "cpa", 1, DenialCause::AllInUse).await;
     // The caller at the cap is what the operator wanted.
     assert_eq!(scene.sees_harm(text).await["callers"]["went_without"], 2);
 }
@@ -148,7 +148,7 @@ async fn an_ended_contract_is_red_before_any_caller_asks() {
         verdict["severity"] == "critical" && verdict.to_string().contains("except for tts"),
         "{verdict}"
     );
-    let text = scene.deny("default", "tts", 1, DenialCause::ContractEnded).await;
+    let text = scene.deny("menu", "tts", 1, DenialCause::ContractEnded).await;
     scene.sees_harm(text).await;
 }
 
@@ -157,14 +157,14 @@ async fn frozen_units_belong_to_the_outage_and_are_no_reason_to_buy() {
     let mut scene = Scene::start(ClusterSettings::standard(), Vec::new()).await;
     run_cli(&mut scene.cluster, 1, "admin", &["node", "step-down", "3"]).await;
     let far = EngineGroup::new().client(&scene.cluster.engine_config(&[3], ""));
-    let _calls = [start_call(&far, "dialer", 2).await, start_call(&far, "default", 3).await];
+    let _calls = [start_call(&far, "dialer", 2).await, start_call(&far, "menu", 3).await];
     scene.cluster.kill_9(3);
     wait_until("the units are frozen", TIMEOUT, async || {
         (scene.cluster.pool(1, "cpa").await.frozen == 5).then_some(())
     })
     .await;
     scene.deny("dialer", "cpa", 1, DenialCause::Frozen).await;
-    let text = scene.deny("default", "cpa", 1, DenialCause::Frozen).await;
+    let text = scene.deny("menu", "cpa", 1, DenialCause::Frozen).await;
     let needs_you = scene.sees_harm(text).await["needs_you"].take();
     let about_frozen =
         needs_you.as_array().unwrap().iter().filter(|card| card.to_string().contains("frozen"));
@@ -187,7 +187,7 @@ async fn a_lost_quorum_is_not_blamed_on_a_cap() {
     }
     scene.cluster.wait_until_leaderless(1).await;
     wait_until("the lease ends", TIMEOUT, async || {
-        let error = check_out(&scene.engine, "default", "cpa", 1).await.err()?;
+        let error = check_out(&scene.engine, "menu", "cpa", 1).await.err()?;
         matches!(error, CheckoutError::Denied(denial) if denial.cause() == DenialCause::NoLeader)
             .then_some(())
     })

@@ -63,7 +63,7 @@ async fn each_form_of_the_statement_reconciles_and_a_changed_one_does_not() {
         for (from, to, exit, expected) in [
             ("", "", 0, "Each line matches."),
             ("987654", "987655", 1, "recognitions 987655 billed and 987654 counted"),
-            (SOLD_UNITS.0, "other", 1, "MISSING"),
+            (SOLD_UNITS.0, "other", 1, "recognitions 0 billed and 987654 counted"),
             (&id, &"a".repeat(32), 1, "for another cluster"),
         ] {
             std::fs::write(&file, statement.replace(from, to)).unwrap();

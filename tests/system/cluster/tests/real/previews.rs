@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leasehold_cluster_tests::{Cluster, ClusterSettings, Dashboard, run_cli, wait_until};
+use leasehold_cluster_tests::{
+    Cluster, ClusterSettings, Dashboard, run_admin, run_cli, wait_until,
+};
 use leasehold_local_cluster::vendor::{backup_set, production_set};
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -81,7 +83,7 @@ async fn check(
     page: Option<String>,
 ) -> Option<Value> {
     let mut expected = capacities(cluster).await;
-    let events = run(cluster, "events").await.unwrap();
+    let events = run_admin(cluster, 1, &["events"]).await;
     let dry_run = run(cluster, &format!("{line} --dry-run")).await;
     if let Some(page) = page {
         let shown = dry_run
@@ -92,7 +94,7 @@ async fn check(
     let result = run(cluster, line).await;
     assert_eq!(dry_run.as_ref().err(), result.as_ref().err(), "{line}");
     let Ok(mut dry_run) = dry_run else {
-        assert_eq!(run(cluster, "events").await.unwrap(), events, "{line}");
+        assert_eq!(run_admin(cluster, 1, &["events"]).await, events, "{line}");
         return None;
     };
     assert_eq!(dry_run["would_change"], result.unwrap()["changed"], "{line}");

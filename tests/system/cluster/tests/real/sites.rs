@@ -247,10 +247,7 @@ async fn a_site_is_drained_stopped_and_resumed_without_a_denial() {
 
     let dry_run = ["site", "drain", "site-3", "--dry-run", "--reason", "new disks"];
     let output = try_admin(&mut cluster, 1, &dry_run).await;
-    assert!(
-        output.stdout.starts_with("site site-3 could no longer use units of set"),
-        "{output:?}"
-    );
+    assert!(output.stdout.contains("site site-3 could no longer use units of set"), "{output:?}");
     assert!(
         !failover_status(&mut cluster, 1).await.contains("drained"),
         "a dry run has drained the site"

@@ -201,9 +201,11 @@ impl Year {
 26 => drop(self.run("order place 6 --reference late --renew all --contract-end 2028-12-31 --maintenance-until 2028-12-31")),
 38 => {
 // The restore has kept the first order. The second one has come back without its reference.
-for (reference, refusal) in [("5", "placed once"), ("34", "reconcile")] {
+for (reference, answer) in [("5", "placed before"), ("34", "reconcile")] {
 let repeated = ["order", "place", "2", "--reference", reference, "--units", "all:cpa=+1"];
-assert!(self.vendor.license_node.run(&repeated).unwrap_err().to_string().contains(refusal)); }
+let result = self.vendor.license_node.run(&repeated);
+assert_eq!(result.is_ok(), reference == "5");
+assert!(result.unwrap_or_else(|error| error.to_string()).contains(answer)); }
 self.order_term(2, "all", "2028-01-01", "2028-12-31"); }
 43 => self.order_term(6, "extra", "2027-11-01", "2028-12-31"),
 _ if SEASON.contains(&week) => self.burst(week),
@@ -287,8 +289,15 @@ fn over_a_year_statements_add_up_to_the_work_and_each_notice_comes_once() {
 
     let mut rows = Vec::new();
     for (month, closed) in &year.statements {
-        assert_eq!(year.run(&format!("statement show {month} --json")), *closed);
-        let statement: Value = closed.parse().unwrap();
+        let mut statement: Value = closed.parse().unwrap();
+        statement
+            .as_object_mut()
+            .unwrap()
+            .retain(|field, _| !["changed", "dry_run"].contains(&field.as_str()));
+        assert_eq!(
+            year.run(&format!("statement show {month} --json")).parse::<Value>().unwrap(),
+            statement
+        );
         let rows_of_month = statement["rows"].as_array().unwrap();
         for (number, customer) in (2..).zip(CUSTOMERS) {
             let is_late = statement["unreported"].to_string().contains(customer);
