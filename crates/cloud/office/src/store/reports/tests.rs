@@ -113,7 +113,7 @@ async fn bytes_per_report(features: u64, sets: u64) -> [u64; 2] {
     let keys = folder.path().join("keys");
     vault::files::create(&keys, None).unwrap();
     let vault = Vault::open(&keys, &store).await.unwrap();
-    let office = Office { store, actor: SERVER_ACTOR.to_owned() };
+    let office = Office { store, actor: SERVER_ACTOR.to_owned(), submission: None };
     let mut sizes = Vec::new();
     let mut day: Date = "2026-02-24".parse().unwrap();
     for seq in 1..=97 {
