@@ -163,9 +163,10 @@ fn months_are_closed_once_and_in_sequence() {
     assert_eq!(node.json("statement close 2026-01")["changed"], false);
     node.assert_refuses("statement close 2026-03", "2026-02 is not closed");
     node.write("february", node.type_in("statement close 2026-02 --json"));
+    let february = node.json("statement show 2026-02");
 
     node.type_in("restore empty.db");
-    assert_eq!(node.type_in("statement show 2026-02 --json"), node.read("february"));
+    assert_eq!(node.json("statement show 2026-02"), february);
 
     node.shell("rm -f office/license-node.db* office/database-url");
     assert!(node.type_in("restore empty.db").contains("the newest here: none"));
@@ -175,7 +176,7 @@ fn months_are_closed_once_and_in_sequence() {
     node.assert_refuses("statement import february", "before 2026-02 is 2026-01");
     node.type_in("statement import january");
     node.type_in("statement import february");
-    assert_eq!(node.type_in("statement show 2026-02 --json"), node.read("february"));
+    assert_eq!(node.json("statement show 2026-02"), february);
 }
 
 #[test]
