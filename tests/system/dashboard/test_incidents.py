@@ -76,7 +76,7 @@ def test_a_site_is_down_and_its_backup_set_waits_for_an_operator(three_sites, si
     person.confirm("Return backup to standby", "the site is dry")
     person.sees("on standby", within="#backup-sets")
     person.go_to("Events and audit")
-    person.sees(re.compile("operator.*ActivateSet.*the site is floodeddone"), within="#audit-trail")
+    person.sees(re.compile("Activate backup set .* is floodeddone"), within="#audit-trail")
 
 
 @full
