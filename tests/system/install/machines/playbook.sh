@@ -106,8 +106,16 @@ check_judge_sees_denials() {
     [[ $(judge_load --no-denials 2>&1) == *" callers were denied, expected none"* ]] || fail "the judge sees no denial"
 }
 
+# Without a backup set, a caller at full use can miss a unit that has just become free at another node.
+buy_backup_set() {
+    ordered_sets | sed 's/"production"/"backup"/; /^kind/a covers = ["any"]' |
+        "$PROGRAMS/license-node" --dir "$work/vendor" order place 1 --reference PO-2 --sets /dev/stdin --yes
+    leasehold cloud sync --profile production >/dev/null
+}
+
 check_patch_under_load() {
     local name before
+    buy_backup_set
     step "With a new package and a new setting, install.yml restarts nothing"
     SHORT_CALLS=$(((UNITS - LONG_CALLS) / 2)) start_load "$work/load" "$ENGINE_ADDRESSES" cluster/engine
     before=$(starts_of "${NODES[@]}")

@@ -57,7 +57,7 @@ pub enum OrderChange {
     Undo(String),
     /// The customer leaves: removes all sets.
     End,
-    /// Moves the dates of all sets forward: see [`super::renewals`].
+    /// Moves the dates of all sets forward.
     RenewAll { contract_end: Option<Date>, maintenance_until: Option<Date> },
 }
 
