@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leasehold_cluster_tests::{
-    Cluster, ClusterSettings, Dashboard, run_admin, run_cli, wait_until,
+    Cluster, ClusterSettings, Dashboard, EngineGroup, run_admin, run_cli, wait_until,
 };
 use leasehold_local_cluster::vendor::{backup_set, production_set};
 use rand::seq::IndexedRandom;
@@ -14,6 +14,7 @@ use serde_json::Value;
 
 const SEED: u64 = 1;
 const CHANGES: usize = 40;
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The result, or the error's message.
 async fn run(cluster: &mut Cluster, line: &str) -> Result<Value, Value> {
@@ -109,10 +110,8 @@ async fn check(
 
 async fn wait_for(cluster: &mut Cluster, expected: &BTreeMap<String, u64>, line: &str) {
     let what = format!("after `{line}`, the sites have {expected:?}");
-    wait_until(&what, Duration::from_secs(20), async || {
-        (capacities(cluster).await == *expected).then_some(())
-    })
-    .await;
+    wait_until(&what, TIMEOUT, async || (capacities(cluster).await == *expected).then_some(()))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -130,7 +129,16 @@ async fn a_preview_equals_what_happens_and_a_refused_change_alters_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_fence_of_the_last_node_is_previewed_as_the_end_of_service() {
     let (mut cluster, dashboard) = start().await;
+    let engine = EngineGroup::new().client(&cluster.engine_config(&[1], ""));
+    let _call =
+        wait_until("a grant", TIMEOUT, async || engine.checkout(&[("cpa", 4)]).await.ok()).await;
     for node in [3, 2, 1] {
+        wait_until("only the last fence warns of running calls", TIMEOUT, async || {
+            let dry_run = ["node", "fence", &node.to_string(), "--dry-run"];
+            let warnings = run_cli(&mut cluster, 1, "admin", &dry_run).await.stderr;
+            (warnings.contains("Running calls would lack 4 of cpa") == (node == 1)).then_some(())
+        })
+        .await;
         let page = Some(format!("/change?what=fence&of={node}"));
         let preview =
             check(&mut cluster, dashboard, &format!("node fence {node}"), page).await.unwrap();
