@@ -112,7 +112,9 @@ pub(super) async fn place(
     }
     let delivery = match delivery {
         Delivery::NextReport(cluster) => {
-            format!("cluster {cluster} gets it with its next exchange")
+            format!(
+                "cluster {cluster} gets it within an hour if it is connected, or else with its next report"
+            )
         }
         Delivery::Reconciliation(cluster) => format!(
             "the cluster has the flag `set back`, and gets it only after \

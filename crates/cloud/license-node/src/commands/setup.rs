@@ -139,7 +139,7 @@ fn write_restore_summary(
         has_other_root,
     } = summary;
     if let Some(previous_database) = previous_database {
-        writeln!(out, "the database of before is now {}", previous_database.display())?;
+        writeln!(out, "the replaced database is now {}", previous_database.display())?;
     }
     match newest_order {
         Some((reference, placed_at)) => {

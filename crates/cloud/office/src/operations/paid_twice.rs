@@ -16,7 +16,7 @@ use crate::store::usage::{self, UsageDetail, UsageRow};
 use crate::store::{Connection, clusters, deliveries};
 use crate::text::join;
 
-/// A daily report fetches an order within this time.
+/// If no order check gets through, the daily report fetches an order within this time.
 const DAILY_DELIVERY_S: i64 = 2 * DAY_S;
 
 /// The lines of an order's preview about burst use.

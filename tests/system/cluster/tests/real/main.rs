@@ -74,6 +74,7 @@ mod service_manager;
 mod silent_machine;
 mod sites;
 mod start_check;
+mod statements;
 mod strangers;
 mod suppression;
 mod surroundings;

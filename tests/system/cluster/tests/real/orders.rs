@@ -1,22 +1,30 @@
-//! A customer gets an order without a command, and can check the statement.
+//! A customer gets an order without a command.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use leasehold_client::Usage;
 use leasehold_cluster_tests::{
-    ClusterSettings, EngineGroup, SOLD_UNITS, run_admin, run_cli, start_enrolled, wait_until,
+    Cluster, ClusterSettings, EngineGroup, SOLD_UNITS, enroll, released_programs, run_admin,
+    start_enrolled, vendor_key, wait_until,
 };
+use leasehold_local_cluster::license_node::LicenseNode;
 use leasehold_local_cluster::vendor::production_set;
 use serde_json::Value;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
 
 const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// An hour of this cluster lasts 5 s, and its daily report is due after 115 s.
+/// An hour of such a cluster lasts 5 s, and its daily report is due after 115 s.
+fn short_days() -> ClusterSettings {
+    ClusterSettings { contact_day_ms: 120_000, ..ClusterSettings::quick() }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn denied_callers_are_served_within_an_hour_of_the_order_by_one_more_report() {
-    let settings = ClusterSettings { contact_day_ms: 120_000, ..ClusterSettings::quick() };
     let (mut cluster, license_node) =
-        start_enrolled(settings, 1, &["--accept-test-clusters"]).await;
+        start_enrolled(short_days(), 1, &["--accept-test-clusters"]).await;
     let client = EngineGroup::new().client(&cluster.engine_config(&[1], ""));
     let _calls =
         wait_until("a grant", TIMEOUT, async || client.checkout(&[SOLD_UNITS]).await.ok()).await;
@@ -39,37 +47,80 @@ async fn denied_callers_are_served_within_an_hour_of_the_order_by_one_more_repor
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_form_of_the_statement_reconciles_and_a_changed_one_does_not() {
-    let (mut cluster, license_node) = start_enrolled(ClusterSettings::quick(), 1, &[]).await;
+async fn the_vendor_sees_the_same_question_from_an_idle_cluster_and_from_one_that_denies_callers() {
+    let (mut cluster, license_node) =
+        start_enrolled(short_days(), 1, &["--accept-test-clusters"]).await;
+    let mut heads = eavesdrop(&mut cluster, license_node.address()).await;
+    let idle = next_order_check(&mut heads).await;
     let client = EngineGroup::new().client(&cluster.engine_config(&[1], ""));
-    let call =
-        wait_until("a grant", TIMEOUT, async || client.checkout(&[SOLD_UNITS]).await.ok()).await;
-    call.usage(SOLD_UNITS.0, Usage { recognitions: 987_654, ..Usage::default() });
-    call.checkin().await.unwrap();
-    client.flush().await;
-    let months = wait_until("the work is counted", TIMEOUT, async || {
-        Some(run_admin(&mut cluster, 1, &["usage", "months", "--output", "json"]).await)
-            .filter(|it| it.contains("987654"))
-    });
-    let months: Value = months.await.parse().unwrap();
-    let month = months["rows"][0]["month"].as_str().unwrap();
+    let _calls = client.checkout(&[SOLD_UNITS]).await.unwrap();
+    client.checkout(&[SOLD_UNITS]).await.unwrap_err();
+    assert!(idle.contains("content-length"), "{idle}");
+    assert_eq!(heads.recv().await.unwrap(), idle);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "builds an earlier release: make slow T=upgrade"]
+async fn a_license_node_of_the_newest_release_is_not_harmed_by_order_checks() {
+    let mut cluster = Cluster::start(short_days(), 1, &[SOLD_UNITS]).await;
+    let program = released_programs().join("leasehold");
+    let mut vendor =
+        LicenseNode::prepare(&program, cluster.path("vendor"), Some(&vendor_key())).unwrap();
+    let order = cluster.path("order.toml");
+    let sets = "[[sets]]\nname = 'all'\nkind = 'production'\nstarts = 2026-01-01\ncontract_end = 2099-12-31\n\
+                maintenance_until = 2099-12-31\nfeatures = [{ feature = 'asr.tier1', units = 60 }]";
+    std::fs::write(&order, sets).unwrap();
+    vendor
+        .run(&["order", "place", "1", "--reference", "first", "--sets", order.to_str().unwrap()])
+        .unwrap();
+    vendor.start(&["--accept-test-clusters"]).await.unwrap();
+    enroll(&mut cluster, &vendor).await;
+    let mut heads = eavesdrop(&mut cluster, vendor.address()).await;
+    for _ in 0..3 {
+        next_order_check(&mut heads).await;
+    }
+    let events = run_admin(&mut cluster, 1, &["events"]).await;
+    assert!(!events.contains("fail"), "{events}");
+    vendor
+        .run(&["order", "place", "1", "--reference", "more", "--units", "all:asr.tier1=+1"])
+        .unwrap();
     run_admin(&mut cluster, 1, &["cloud", "sync"]).await;
-    let file = cluster.path("statement").display().to_string();
-    let id = cluster.id().to_string();
-    for format in [&["--csv"][..], &["--csv", "--by-set"], &["--json"]] {
-        let statement = license_node
-            .run(&[&["statement", "close", month, "--dry-run"], format].concat())
-            .unwrap();
-        for (from, to, exit, expected) in [
-            ("", "", 0, "Each line matches."),
-            ("987654", "987655", 1, "recognitions 987655 billed and 987654 counted"),
-            (SOLD_UNITS.0, "other", 1, "recognitions 0 billed and 987654 counted"),
-            (&id, &"a".repeat(32), 1, "for another cluster"),
-        ] {
-            std::fs::write(&file, statement.replace(from, to)).unwrap();
-            run_cli(&mut cluster, 1, "admin", &["usage", "reconcile", &file])
-                .await
-                .assert_exit(exit, expected);
+    assert_eq!(cluster.pool(1, SOLD_UNITS.0).await.entitled, SOLD_UNITS.1 + 1);
+}
+
+/// Leads the cluster's requests through a relay, which passes on the head of each.
+async fn eavesdrop(cluster: &mut Cluster, vendor: SocketAddr) -> mpsc::UnboundedReceiver<String> {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let (sender, heads) = mpsc::unbounded_channel();
+    tokio::spawn(async move {
+        loop {
+            let (mut requests, mut to_node) = listener.accept().await.unwrap().0.into_split();
+            let (mut responses, mut to_vendor) =
+                TcpStream::connect(vendor).await.unwrap().into_split();
+            tokio::spawn(async move { tokio::io::copy(&mut responses, &mut to_node).await });
+            let sender = sender.clone();
+            tokio::spawn(async move {
+                let mut bytes = vec![0; 65_536];
+                while let Ok(length @ 1..) = requests.read(&mut bytes).await {
+                    let text = String::from_utf8_lossy(&bytes[..length]);
+                    if let Some((head, _)) = text.split_once("\r\n\r\n") {
+                        let _ = sender.send(head.to_owned());
+                    }
+                    let _ = to_vendor.write_all(&bytes[..length]).await;
+                }
+            });
+        }
+    });
+    run_admin(cluster, 1, &["cloud", "endpoints", &url]).await;
+    heads
+}
+
+async fn next_order_check(heads: &mut mpsc::UnboundedReceiver<String>) -> String {
+    loop {
+        let head = tokio::time::timeout(TIMEOUT, heads.recv()).await.unwrap().unwrap();
+        if head.starts_with("POST /v1/order-check ") {
+            return head;
         }
     }
 }

@@ -3,7 +3,7 @@
 //! A statement bills its month's work as far as it was reported. The rest comes as `earlier` in a later statement, so
 //! the comparison carries it forward as *open* work.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use anyhow::ensure;
 use jiff::ToSpan;
@@ -16,7 +16,7 @@ use super::statement::{Amounts, COUNTERS, Item, Statement, add};
 /// The index of the one counter that is no sum, and so can't be billed late.
 const PEAK: usize = COUNTERS.len() - 1;
 
-/// Both tables of the statement, by month. The month is empty for work without a day.
+/// Both tables of the statement, by month or by day. That is empty for work without a day.
 #[derive(Debug, Default)]
 pub(super) struct ClusterCounts(BTreeMap<String, BTreeMap<Item, Amounts>>);
 
@@ -44,11 +44,8 @@ impl From<v1::UsageByMonthResponse> for ClusterCounts {
     fn from(response: v1::UsageByMonthResponse) -> Self {
         let mut counts = Self::default();
         for row in &response.rows {
-            let work = std::array::from_fn(|index| {
-                row.counted.get(COUNTERS[index]).map_or(0, |it| it.cast_signed())
-            });
             for set in [None, Some("")] {
-                counts.add(&row.month, set, &row.feature, row.set_kind(), work);
+                counts.add(&row.month, set, &row.feature, row.set_kind(), work(&row.counted));
             }
         }
         for row in &response.sets {
@@ -77,6 +74,21 @@ impl From<v1::UsageByMonthResponse> for ClusterCounts {
         }
         counts
     }
+}
+
+/// Days have only the first table.
+impl From<v1::UsageByDayResponse> for ClusterCounts {
+    fn from(response: v1::UsageByDayResponse) -> Self {
+        let mut counts = Self::default();
+        for row in &response.days {
+            counts.add(&row.day, None, &row.feature, row.set_kind(), work(&row.counted));
+        }
+        counts
+    }
+}
+
+fn work(counted: &HashMap<String, u64>) -> Amounts {
+    COUNTERS.map(|name| counted.get(name).map_or(0, |it| it.cast_signed()))
 }
 
 impl ClusterCounts {
@@ -120,6 +132,7 @@ struct OpenWork {
 pub(super) fn compare(
     mut statements: Vec<Statement>,
     counts: &ClusterCounts,
+    days: &ClusterCounts,
 ) -> anyhow::Result<Vec<ComparedLine>> {
     statements.sort_by_key(|statement| (statement.is_by_set, statement.month));
     let mut lines = Vec::new();
@@ -153,14 +166,16 @@ pub(super) fn compare(
             open = OpenWork { amounts: counts.sum(is_by_set, str::is_empty), is_exact: true };
         }
         let counted = counts.sum(is_by_set, |other| other == month);
+        // In any time zone, these days were over when the cluster last reported.
+        let until = statement.last_report.map(|day| day.saturating_sub(1.day()).to_string());
+        let until = until.unwrap_or_default();
+        let reported = days.sum(is_by_set, |day| day.starts_with(&month) && day < until.as_str());
         for item in BTreeSet::from_iter(counted.keys().chain(statement.this_month.keys())) {
             let (billed, counted) =
                 (statement.this_month.get(item), counted.get(item).copied().unwrap_or_default());
-            lines.push(line(
-                "this month",
-                item,
-                judge_month(billed.copied(), counted, statement.is_unreported),
-            ));
+            let reported =
+                statement.is_unreported.then(|| reported.get(item).copied().unwrap_or_default());
+            lines.push(line("this month", item, judge_month(billed.copied(), counted, reported)));
             let billed = billed.copied().unwrap_or_default();
             let rest =
                 std::array::from_fn(|index| counted[index].saturating_sub(billed[index]).max(0));
@@ -171,10 +186,11 @@ pub(super) fn compare(
     Ok(lines)
 }
 
+/// `reported` is the work that the vendor certainly had, if the cluster's last report was before the month's end.
 fn judge_month(
     billed: Option<Amounts>,
     counted: Amounts,
-    is_unreported: bool,
+    reported: Option<Amounts>,
 ) -> (Outcome, String) {
     let amounts = billed.unwrap_or_default();
     let figures = describe(amounts, counted, "counted", |index| amounts[index] != counted[index]);
@@ -187,7 +203,9 @@ fn judge_month(
                 "DIFFERS: {figures}. That is more than this cluster knows of. A copy of it would be billed, too"
             ),
         )
-    } else if is_unreported {
+    } else if reported
+        .is_some_and(|least| amounts.iter().zip(least).all(|(it, least)| *it >= least))
+    {
         (
             Outcome::Late,
             format!(
@@ -249,16 +267,24 @@ mod tests {
         for month in ["2026-01", "2026-02", "2026-03", "2026-04"] {
             counts.add(month, None, "cpa", v1::SetKind::Production, [100, 0, 0, 0, 0, 0]);
         }
+        let mut days = ClusterCounts::default();
+        for (day, work) in [("2026-03-09", 60), ("2026-03-19", 40)] {
+            days.add(day, None, "cpa", v1::SetKind::Production, [work, 0, 0, 0, 0, 0]);
+        }
         let statements = statements.iter().flat_map(|(month, lines)| {
             let lines = String::from_iter(
                 lines.iter().map(|line| format!("2026-0{month},c,cpa,production,{line}\n")),
             );
             let text = format!(
-                "month,cluster,feature,kind,period,recognitions,syntheses,cpa_results\n{lines}"
+                "month,cluster,feature,kind,period,recognitions,syntheses,cpa_results,not_reported_since\n{lines}"
             );
             Statement::parse(&text, "c").unwrap()
         });
-        compare(statements.collect(), &counts).unwrap().iter().map(|line| line.result).collect()
+        compare(statements.collect(), &counts, &days)
+            .unwrap()
+            .iter()
+            .map(|line| line.result)
+            .collect()
     }
 
     #[test]
@@ -269,6 +295,15 @@ mod tests {
         assert_eq!(outcomes(&[(4, april)]), [Late, Matches]);
         assert_eq!(outcomes(&[february, march, (4, &["earlier,8", "this month,100"])])[2], Differs);
         assert_eq!(outcomes(&[(3, &["this month,100"]), (4, april)])[1], Differs);
+    }
+
+    #[test]
+    fn work_from_before_the_last_report_is_not_late() {
+        for mark in [",0,0,0,2026-03-20T08:00:00Z", ",0,0,0,20.03.2026 08:00"] {
+            assert_eq!(outcomes(&[(3, &["this month,60", mark])]), [Late]);
+            assert_eq!(outcomes(&[(3, &["this month,59", mark])]), [Differs]);
+            assert_eq!(outcomes(&[(3, &[mark])]), [Differs]);
+        }
     }
 
     #[test]

@@ -11,7 +11,7 @@ use leasehold_display::{format_count, new_table, render_table};
 use leasehold_wire::v1;
 use serde::Serialize;
 
-use self::compare::{ClusterCounts, ComparedLine, Outcome};
+use self::compare::{ComparedLine, Outcome};
 use self::statement::Statement;
 use super::admin::AdminOptions;
 use super::leaderless::LeaderCheck;
@@ -44,7 +44,8 @@ pub(super) async fn run(options: ReconcileOptions, output: Output) -> Result<(),
     let months = target
         .call(target.tenant_usage().usage_by_month(v1::UsageByMonthRequest::default()))
         .await?;
-    let lines = compare::compare(statements, &ClusterCounts::from(months))?;
+    let days = target.call(target.usage().usage_by_day(v1::UsageByDayRequest::default())).await?;
+    let lines = compare::compare(statements, &months.into(), &days.into())?;
     let differences = lines.iter().filter(|line| line.result == Outcome::Differs).count();
     leader_check.print(output, &ReconcileOutput { differences, lines }, ReconcileOutput::text)?;
     if differences > 0 { Err(Failure::silent(Exit::Failed)) } else { Ok(()) }

@@ -36,6 +36,8 @@ pub(super) struct Statement {
     pub(super) earlier: BTreeMap<Item, Amounts>,
     /// The cluster had not reported since the month's end.
     pub(super) is_unreported: bool,
+    /// The day of its last report before that, in UTC.
+    pub(super) last_report: Option<Date>,
 }
 
 #[derive(Deserialize)]
@@ -61,6 +63,7 @@ struct Line {
     burst_seconds: i64,
     burst_peak_sum: i64,
     burst_peaks: BTreeMap<String, i64>,
+    last_report: String,
 }
 
 impl Statement {
@@ -116,6 +119,8 @@ impl Statement {
                 // These lines are marks, and bill nothing.
                 mark if amounts == Amounts::default() => {
                     statement.is_unreported |= mark.is_empty();
+                    let day = possible_days(&line.last_report).min();
+                    statement.last_report = statement.last_report.or(day);
                     continue;
                 }
                 other => bail!("`{other}` is no period: expected `this month` or `earlier`"),
@@ -196,6 +201,7 @@ fn parse_line<'a>(cell: impl Fn(&str) -> &'a str) -> anyhow::Result<Line> {
         burst_seconds: count("burst_seconds")?,
         burst_peak_sum: count("burst_peak_sum")?,
         burst_peaks: [(String::new(), count("burst_peak")?)].into(),
+        last_report: cell("not_reported_since").to_owned(),
     })
 }
 
@@ -210,17 +216,20 @@ fn parse_count(text: &str) -> Option<i64> {
     if text.is_empty() { Some(0) } else { groups.concat().parse().ok().filter(|_| is_grouped) }
 }
 
-/// Spreadsheets turn `2026-11` into its first day, and save that in their own format.
-fn parse_month(text: &str) -> anyhow::Result<Date> {
-    let (day, month) = (
-        text.split(' ').next().unwrap_or(text).replace(['.', '/'], "-"),
-        format!("1 {}", text.replace(['-', '.'], " ")),
-    );
+/// A spreadsheet saves a day in the order of its country, so `02/03/27` may be two.
+fn possible_days(text: &str) -> impl Iterator<Item = Date> {
+    let day = text.split([' ', 'T']).next().unwrap_or(text).replace(['.', '/'], "-");
     let days = ["%Y-%m-%d", "%d-%m-%y", "%m-%d-%y", "%d-%m-%Y", "%m-%d-%Y"]
         .map(|format| Date::strptime(format, &day));
+    days.into_iter().flatten().filter(|day| day.year() >= 2000)
+}
+
+/// Spreadsheets turn `2026-11` into its first day, and save that in their own format.
+fn parse_month(text: &str) -> anyhow::Result<Date> {
+    let month = format!("1 {}", text.replace(['-', '.'], " "));
     let months = ["%d %Y %m", "%d %b %y", "%d %b %Y"].map(|format| Date::strptime(format, &month));
-    let firsts =
-        days.into_iter().chain(months).flatten().filter(|day| day.day() == 1 && day.year() >= 2000);
+    let months = months.into_iter().flatten().filter(|day| day.year() >= 2000);
+    let firsts = possible_days(text).chain(months).filter(|day| day.day() == 1);
     firsts.min().ok_or_else(|| anyhow!("the month is `{text}`: expected one such as 2026-11"))
 }
 
