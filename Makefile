@@ -199,9 +199,9 @@ browser-packages:
 test-tools: test-packages test-programs
 	$(STAGE) "SDKs, engines in other languages, Prometheus" scripts/tools/test-tools --prepare
 
-# The values of T are the targets with `##` in a file.
+# The values of T are the targets with `##` in a file. `##@` begins a group.
 names = $(shell sed -nE 's/^([a-z0-9-]+):.*\#\# .*/\1/p' $(1))
-list = sed -nE 's/^([a-z0-9-]+):.*\#\# (.*)/  \1\t\2/p' $(1) | expand -t 19
+list = sed -nE 's/^\#\#@ (.*)/  \1:/p; s/^([a-z0-9-]+):.*\#\# (.*)/    \1\t\2/p' $(1) | expand -t 21
 run = $(if $(filter-out $(call names,$(1)),$(2)),\
 	{ echo "make $@: T=$(T) is unknown. Expected one of:"; $(call list,$(1)); exit 2; } >&2,\
 	$(MAKE) --no-print-directory --keep-going $(2))

@@ -8,16 +8,14 @@ that site starts in the dark.
 from __future__ import annotations
 
 import contextlib
-import json
 import signal
 import time
-from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from processes import FEATURE, TIMEOUT_S, Broken, Process, background, free_ports, get, metric, run
+from processes import FEATURE, TIMEOUT_S, Broken, Process, background
+from three_sites import Node, cluster, engine_arguments
 
-PORTS = ("engines", "admin", "peers", "http")
 # Two seconds of calls: each engine is connected, and each node holds units.
 WARM_UP_CHECKOUTS = 40
 LICENSES = f"""
@@ -34,32 +32,11 @@ features = [{{ feature = "{FEATURE}", units = 2000 }}]
 """
 
 
-@dataclass
-class Node:
-    site: str
-    addresses: dict[str, str]
-    process: Process
-
-    def metric(self, name: str) -> float:
-        return metric(self.addresses["http"], name)
-
-    def is_leader(self) -> bool:
-        return self.metric("leasehold_server_is_leader") == 1
-
-    def wait_for_status_ok(self, path: str) -> None:
-        def is_ok() -> bool:
-            try:
-                return get(self.addresses["http"], path)[0] == 200
-            except ConnectionError:
-                return False
-
-        self.process.wait_until(f"status 200 at {path}", is_ok)
-
-    def wait_for_calls(self) -> None:
-        self.process.wait_until(
-            f"{WARM_UP_CHECKOUTS} checkouts of the engine of {self.site}",
-            lambda: self.metric("leasehold_checkouts_granted_total") >= WARM_UP_CHECKOUTS,
-        )
+def wait_for_calls(node: Node) -> None:
+    node.process.wait_until(
+        f"{WARM_UP_CHECKOUTS} checkouts of the engine of {node.site}",
+        lambda: node.metric("leasehold_checkouts_granted_total") >= WARM_UP_CHECKOUTS,
+    )
 
 
 @dataclass
@@ -76,9 +53,8 @@ def measure(
     """Freezes the leader or a follower of a new cluster for `seconds`."""
     work.mkdir()
     with contextlib.ExitStack() as stack:
-        nodes = stack.enter_context(cluster(program, work))
-        arguments = ["certs/ca.pem", "certs/engine.pem", "certs/engine-key.pem"]
-        arguments += [word for node in nodes for word in (node.addresses["engines"], node.site)]
+        nodes = stack.enter_context(cluster(program, work, LICENSES))
+        arguments = engine_arguments(nodes)
 
         def start_engine(name: str, site: str) -> Process:
             log = work / f"{name}.calls"
@@ -86,7 +62,7 @@ def measure(
 
         engines = {node.site: start_engine(node.site, node.site) for node in nodes}
         for node in nodes:
-            node.wait_for_calls()
+            wait_for_calls(node)
         victims = [node for node in nodes if node.is_leader() == of_leader]
         if len(victims) != (1 if of_leader else 2):
             raise Broken("the cluster has no single leader before its site goes dark")
@@ -113,46 +89,3 @@ def finish(engine: Process, dark_since_ns: int) -> Waits:
     if not waits.waits_ms:
         raise Broken("no caller arrived while the site was dark: choose more --dark-seconds")
     return waits
-
-
-@contextlib.contextmanager
-def cluster(program: Path, work: Path) -> Iterator[list[Node]]:
-    """Three nodes that are ready to grant."""
-    vendor = program.with_name("license-node")
-    run(program, "certs", "dev", "--out=certs", "--node=node-1,node-2,node-3", cwd=work)
-    run(vendor, "keygen", "--out=keys", cwd=work)
-
-    def admin(node: Node, *command: str) -> str:
-        files = ["--ca=certs/ca.pem", "--cert=certs/admin.pem", "--key=certs/admin-key.pem"]
-        return run(program, *command, "--admin", node.addresses["admin"], *files, cwd=work)
-
-    with contextlib.ExitStack() as stack:
-        nodes = [stack.enter_context(start_node(program, work, number)) for number in (1, 2, 3)]
-        first, *others = nodes
-        founded = admin(first, "cluster", "init", "--trust=keys/vendor.public.pem", "--output=json")
-        for node in others:
-            admin(node, "cluster", "join", "--via", first.addresses["peers"])
-        (work / "licenses.toml").write_text(LICENSES)
-        files = ["--key=keys/vendor.private.pem", "--in=licenses.toml", "--out=entitlement"]
-        run(vendor, "sign", "--cluster", json.loads(founded)["cluster"], *files, cwd=work)
-        admin(first, "entitlement", "install", "entitlement")
-        for node in nodes:
-            node.wait_for_status_ok("/readyz")
-        yield nodes
-
-
-@contextlib.contextmanager
-def start_node(program: Path, work: Path, number: int) -> Iterator[Node]:
-    name, site = f"node-{number}", f"site-{number}"
-    addresses = {kind: f"127.0.0.1:{port}" for kind, port in zip(PORTS, free_ports(len(PORTS)))}
-    files = f'ca = "certs/ca.pem", certificate = "certs/{name}.pem", key = "certs/{name}-key.pem"'
-    lines = [f'node = {{ id = {number}, site = "{site}", data_dir = "{name}" }}']
-    for kind, address in addresses.items():
-        security = 'plain_text = "on loopback only"' if kind == "http" else f"tls = {{ {files} }}"
-        lines.append(f'{kind} = {{ listen = "{address}", {security} }}')
-    config = work / f"{name}.toml"
-    config.write_text("\n".join(lines))
-    with background(work / f"{name}.log", program, "serve", "--config", config) as process:
-        node = Node(site, addresses, process)
-        node.wait_for_status_ok("/livez")
-        yield node
