@@ -335,7 +335,7 @@ groups:
         annotations:
           runbook_url: '{{ or $externalLabels.leaseholdManual "file:///usr/share/doc/leasehold" }}/troubleshooting.md#leaseholdsitelossuncovered'
           summary: >-
-            Without site {{ $labels.member_site }} {{ $value }} units of {{ $labels.feature }} would be lacking
+            If site {{ $labels.member_site }} fails, {{ $value }} units of {{ $labels.feature }} will be missing
           description: >-
             More is in use there than its backup sets and the other sites have. `leasehold failover what-if
             {{ $labels.member_site }}` says it in full.
@@ -606,7 +606,7 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook_url: '{{ or $externalLabels.leaseholdManual "file:///usr/share/doc/leasehold" }}/troubleshooting.md#leaseholdusageunsaved'
-          summary: "{{ $labels.instance }} can't write down what is used"
+          summary: "{{ $labels.instance }} can't save its usage"
           description: >-
             It is kept in memory, and lost if the process ends. Free some space at `usage/` in its data
             directory. The node keeps granting licenses.
@@ -639,7 +639,7 @@ groups:
           summary: >-
             The data of node {{ with printf `leasehold_member_info{job="%s",member="%s"}` $labels.job $labels.member | query }}{{ . | first | label `member_name` }}{{ else }}{{ $labels.member }}{{ end }} differs from that of {{ $labels.instance }}
           description: >-
-            A disk that lies, or a bug. The node in the minority grants nothing. Keep its data
+            The cause is a disk that has lost confirmed writes, or a bug. The node in the minority grants nothing. Keep its data
             directory and its logs, remove the node, and let it join under a new id.
 
   - name: leasehold-contracts
@@ -707,7 +707,7 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook_url: '{{ or $externalLabels.leaseholdManual "file:///usr/share/doc/leasehold" }}/troubleshooting.md#leaseholdclientatlimit'
-          summary: "A client of {{ $labels.instance }} takes all that one may: {{ $labels.limit }} of {{ $labels.listener }}"
+          summary: "A client of {{ $labels.instance }} has reached its limit: {{ $labels.limit }} of {{ $labels.listener }}"
           description: >-
             Other clients are not affected. The client is a fleet with one address or name, a faulty engine, or an attacker:
             see "Client limits" in docs/reference/limits.md.

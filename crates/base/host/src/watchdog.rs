@@ -1,6 +1,6 @@
 //! A software watchdog that detects event loops that hang.
 //!
-//! Each watched loop has a stall timer, which it resets with a heartbeat every 200 ms. A dedicated
+//! Each watched loop has a stall timer, which it resets with a heartbeat every 500 ms. A dedicated
 //! thread advances all timers every 250 ms, and passes the longest stall to a callback. The server
 //! decides there whether the process is still alive.
 
@@ -14,7 +14,7 @@ use crate::lock_ignoring_poison;
 /// The time between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The time between two heartbeats of a loop.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The list of the loops that must keep running; cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -131,10 +131,14 @@ mod tests {
         let watchdog = Watchdog::default();
         let handle = watchdog.clone();
         let task = tokio::spawn(handle.watch("grantor", pending::<()>()));
-        assert_eq!(after_checks(&watchdog, 40).await.unwrap().duration, Duration::ZERO);
+        let before = after_checks(&watchdog, 40).await.unwrap().duration;
+        assert!(before < HEARTBEAT_INTERVAL);
         // This thread is the loop's, and does not yield.
         let stall = std::iter::repeat_with(|| watchdog.check()).nth(19).flatten();
-        assert_eq!(stall, Some(LoopStall { name: "grantor", duration: Duration::from_secs(5) }));
+        assert_eq!(
+            stall,
+            Some(LoopStall { name: "grantor", duration: before + Duration::from_secs(5) })
+        );
         task.abort();
         assert_eq!(after_checks(&watchdog, 1).await, None);
     }

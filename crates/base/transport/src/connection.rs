@@ -167,6 +167,12 @@ impl ClientCertificate {
 }
 
 impl PeerInfo {
+    /// Whether the listener can't keep up with this client's requests, or lacks processor time.
+    #[must_use]
+    pub fn is_overloaded(&self) -> bool {
+        self.connection_state.is_overloaded()
+    }
+
     /// The dashboard's user, or the holder of an operator's certificate. `None` without a
     /// certificate, and at all listeners except the admin listener.
     #[must_use]

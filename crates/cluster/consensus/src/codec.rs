@@ -5,12 +5,23 @@
 //! doesn't know, and a newer build uses defaults for missing fields. Any other change needs a new
 //! version. A node rejects unknown versions, because it must never guess what an entry means.
 
+use std::borrow::Cow;
 use std::io;
 
+use leasehold_ledger::Level;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::types::Entry;
+
 pub(crate) const VERSION: u8 = 1;
+/// Marks a log entry on disk whose other bytes are the output of [`encode`] as DEFLATE.
+const COMPRESSED: u8 = 2;
+/// From this format level on, a node compresses the entries that it stores.
+pub(crate) const COMPRESSION_LEVEL: Level = Level(6);
+/// Shorter entries, such as the heartbeats of an idle cluster, gain too little for the processor time.
+const COMPRESSED_FROM_BYTES: usize = 1_024;
+const FASTEST_COMPRESSION: u8 = 1;
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
     let mut bytes = vec![VERSION];
@@ -30,6 +41,26 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8], subject: &'static str) -
         ))),
         None => Err(invalid_data(format!("{subject} is empty"))),
     }
+}
+
+pub(crate) fn compress_entry(encoded: Vec<u8>) -> Vec<u8> {
+    if encoded.len() < COMPRESSED_FROM_BYTES {
+        return encoded;
+    }
+    [vec![COMPRESSED], miniz_oxide::deflate::compress_to_vec(&encoded, FASTEST_COMPRESSION)]
+        .concat()
+}
+
+/// Decodes an entry of this node's log. Also returns its length without compression.
+pub(crate) fn decode_stored_entry(stored: &[u8]) -> io::Result<(Entry, usize)> {
+    let encoded = match stored {
+        [COMPRESSED, packed @ ..] => Cow::Owned(
+            miniz_oxide::inflate::decompress_to_vec(packed)
+                .map_err(|error| invalid_data(format!("a log entry can't be decoded: {error}")))?,
+        ),
+        _ => Cow::Borrowed(stored),
+    };
+    Ok((decode(&encoded, "a log entry")?, encoded.len()))
 }
 
 /// How many bytes [`encode`] would give.
@@ -52,7 +83,7 @@ mod tests {
     use openraft::vote::RaftLeaderId;
 
     use super::*;
-    use crate::types::{CommandBatch, Entry, LogId, Membership, Peer, SnapshotMeta, Vote};
+    use crate::types::{CommandBatch, LogId, Membership, Peer, SnapshotMeta, Vote};
 
     fn entry() -> Entry {
         let freeze = Command::Freeze { node: NodeId(2), epoch: Epoch(3), seq: 4, silent_ms: 5 };
@@ -61,6 +92,16 @@ mod tests {
             log_id: LogId::new(leader.to_committed(), 7),
             payload: EntryPayload::Normal(CommandBatch(vec![freeze])),
         }
+    }
+
+    #[test]
+    fn a_long_entry_is_stored_compressed() {
+        let commands = vec![Command::RetireKeys { before: 1 }; 500];
+        let long = Entry { payload: EntryPayload::Normal(CommandBatch(commands)), ..entry() };
+        let encoded = encode(&long).unwrap();
+        let stored = compress_entry(encoded.clone());
+        assert!(stored.len() < encoded.len() / 10);
+        assert_eq!(decode_stored_entry(&stored).unwrap(), (long, encoded.len()));
     }
 
     #[test]

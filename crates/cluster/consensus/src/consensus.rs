@@ -146,7 +146,8 @@ impl Consensus {
         let quorum = QuorumMonitor::new(election_max);
         let network = PeerNetwork::new(authenticator.clone(), transport, quorum.clone());
         let log_adapter = LogAdapter::new(Arc::clone(&log), store_users.token())
-            .with_pacer(network.pacer.clone());
+            .with_pacer(network.pacer.clone())
+            .with_compression(Arc::clone(&machine));
         let machine_adapter = StateMachineAdapter::new(
             Arc::clone(&machine),
             Arc::clone(&snapshots),
@@ -274,6 +275,11 @@ impl Consensus {
     /// applied while `reader` runs, so it must be quick.
     pub fn read<T>(&self, reader: impl FnOnce(&Replica) -> T) -> T {
         self.inner.machine.read(reader)
+    }
+
+    /// Like [`Consensus::read`], for a `reader` whose time grows with the ledger. It gets a copy, so leases are renewed meanwhile.
+    pub fn read_copy<T>(&self, reader: impl FnOnce(&Replica) -> T) -> T {
+        reader(&self.read(Replica::clone))
     }
 
     /// Watches the number of applied log entries. The number changes only after the effect of the

@@ -20,6 +20,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use crate::codec;
 use crate::disk::LogStorage;
 use crate::pacer::ElectionPacer;
+use crate::state_machine::LedgerStateMachine;
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 
 /// The maximum size of the entries in one AppendEntries. Only a single entry may be larger. This is
@@ -30,6 +31,8 @@ pub(crate) const READ_BYTES_MAX: usize = 1 << 20;
 pub(crate) struct LogAdapter {
     log: Arc<dyn LogStorage>,
     pacer: ElectionPacer,
+    /// Its format level says whether entries may be compressed.
+    machine: Option<Arc<LedgerStateMachine>>,
     /// The last vote that this adapter has synced.
     synced_vote: Option<Vote>,
     /// `Consensus::shutdown` waits until this token is dropped. Fields are dropped in their order,
@@ -40,12 +43,16 @@ pub(crate) struct LogAdapter {
 impl LogAdapter {
     pub(crate) fn new(log: Arc<dyn LogStorage>, shutdown_token: TaskTrackerToken) -> Self {
         let pacer = ElectionPacer::default();
-        Self { log, pacer, synced_vote: None, _shutdown_token: shutdown_token }
+        Self { log, pacer, machine: None, synced_vote: None, _shutdown_token: shutdown_token }
     }
 
     /// Reports votes and the disk's latency to `pacer`.
     pub(crate) fn with_pacer(self, pacer: ElectionPacer) -> Self {
         Self { pacer, ..self }
+    }
+
+    pub(crate) fn with_compression(self, machine: Arc<LedgerStateMachine>) -> Self {
+        Self { machine: Some(machine), ..self }
     }
 
     fn purged(&self) -> io::Result<Option<LogId>> {
@@ -54,8 +61,26 @@ impl LogAdapter {
     }
 
     fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
-        let entries = self.log.read(range, max_bytes)?;
-        entries.iter().map(|(_, bytes)| codec::decode(bytes, "a log entry")).collect()
+        let (mut entries, mut total_bytes) = (Vec::new(), 0);
+        for (_, stored) in self.log.read(range, max_bytes)? {
+            let (entry, bytes) = codec::decode_stored_entry(&stored)?;
+            total_bytes += bytes;
+            if total_bytes > max_bytes && !entries.is_empty() {
+                break;
+            }
+            entries.push(entry);
+        }
+        Ok(entries)
+    }
+
+    fn encode(&self, entry: &Entry) -> io::Result<Vec<u8>> {
+        let encoded = codec::encode(entry)?;
+        let level = self.machine.as_ref().map(|it| it.read(|replica| replica.ledger.level()));
+        Ok(if level >= Some(codec::COMPRESSION_LEVEL) {
+            codec::compress_entry(encoded)
+        } else {
+            encoded
+        })
     }
 }
 
@@ -84,7 +109,7 @@ impl RaftLogStorage<TypeConfig> for LogAdapter {
         let last_purged_log_id = self.purged()?;
         let last_log_id = match self.log.last()? {
             None => last_purged_log_id,
-            Some((_, bytes)) => Some(codec::decode::<Entry>(&bytes, "a log entry")?.log_id()),
+            Some((_, bytes)) => Some(codec::decode_stored_entry(&bytes)?.0.log_id()),
         };
         Ok(LogState { last_purged_log_id, last_log_id })
     }
@@ -133,7 +158,7 @@ impl RaftLogStorage<TypeConfig> for LogAdapter {
         I::IntoIter: OptionalSend,
     {
         let encoded: io::Result<Vec<_>> =
-            entries.into_iter().map(|entry| Ok((entry.index(), codec::encode(&entry)?))).collect();
+            entries.into_iter().map(|entry| Ok((entry.index(), self.encode(&entry)?))).collect();
         let pacer = self.pacer.clone();
         let started_at = Instant::now();
         let on_durable = Box::new(move |result: Result<(), StorageError>| {

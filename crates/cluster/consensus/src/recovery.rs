@@ -23,7 +23,7 @@ use crate::consensus::Consensus;
 use crate::disk::{LogStorage, RaftStores};
 use crate::log::LogAdapter;
 use crate::state_machine::{LedgerStateMachine, save_snapshot, unpack_snapshot};
-use crate::types::{Entry, LogId, Membership, Peer, SnapshotMeta, Vote};
+use crate::types::{LogId, Membership, Peer, SnapshotMeta, Vote};
 
 /// How a recovery limits a node's part in Raft.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -87,7 +87,7 @@ impl LogEnd {
             if index != *machine.applied.borrow() {
                 return Err(io::Error::other(format!("the log has a gap before entry {index}")));
             }
-            let entry: Entry = codec::decode(&bytes, "a log entry")?;
+            let (entry, _) = codec::decode_stored_entry(&bytes)?;
             let changes_members = matches!(entry.payload, openraft::EntryPayload::Membership(_));
             machine.apply(entry);
             memberships.extend(changes_members.then(|| machine.membership()));

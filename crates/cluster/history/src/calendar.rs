@@ -38,13 +38,10 @@ impl Calendar {
         TimeZone::get(time_zone).ok().map(Self)
     }
 
-    /// When a day of a contract, which is in UTC, ends in this zone. `None`: at midnight.
-    #[must_use]
-    pub fn describe_end_of(&self, day: Date) -> Option<String> {
-        let end =
-            Timestamp::from_second((day.days_since_epoch() + 1).cast_signed() * 86_400).ok()?;
-        let end = end.to_zoned_datetime(self.0.clone());
-        (!end.offset().is_zero()).then(|| end.strftime("%H:%M %Z on %F").to_string())
+    /// Such as `04:00 PST on 2027-01-01`.
+    pub fn describe_time(&self, unix_ms: u64) -> Option<String> {
+        let time = Timestamp::from_millisecond(unix_ms.cast_signed()).ok()?;
+        Some(time.to_zoned_datetime(self.0.clone()).strftime("%H:%M %Z on %F").to_string())
     }
 
     /// The name of the time zone.

@@ -32,7 +32,8 @@ impl RecoveryFlag {
     }
 
     /// The marker's name. `said` means that the operator has passed the flag.
-    fn marker_file(self) -> &'static str {
+    #[must_use]
+    pub fn marker_file(self) -> &'static str {
         match self {
             Self::Moved => "said-moved",
             Self::Restored => "said-restored",

@@ -1,14 +1,16 @@
 //! A double-buffered file store for the usage journal: the license usage that a node has counted,
-//! and that is not yet in the cluster's totals. The journal is one small opaque value, which the
-//! node replaces several times a second.
+//! and that is not yet in the cluster's totals. The journal is one opaque value, which the node
+//! extends several times a second, and replaces now and then.
 //!
 //! ```text
 //! "LHUSAGE1" | sequence u64 | length u64 | crc32c u32 | content      (little-endian)
+//! length u32 | crc32c u32 | more content, as DEFLATE                 (any number of these)
 //! ```
 //!
-//! Each value has a sequence number. Writes alternate between two slot files, `even` and `odd`, so
+//! Each value has a sequence number. Values alternate between two slot files, `even` and `odd`, so
 //! a torn write leaves the previous value intact. A reader takes the valid slot with the higher
-//! number.
+//! number. The checksum of each extension continues the one before it, so neither a torn one nor
+//! the remains of an older value are read.
 //!
 //! The journal is separate from the Raft log. If the journal is damaged or gone, or its disk is
 //! full, consensus still works. To give the journal a disk of its own, mount one at its directory.
@@ -20,6 +22,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use leasehold_types::limits::CHECKED_IN_MAX;
+use miniz_oxide::deflate::compress_to_vec;
+use miniz_oxide::inflate::decompress_to_vec;
 use rustix::fs::{StatVfsMountFlags, statvfs};
 
 use crate::error::{OpenError, StorageError};
@@ -30,6 +34,9 @@ const MAGIC: &[u8; 8] = b"LHUSAGE1";
 const HEADER_BYTES: usize = 28;
 const CHECKSUMMED_HEADER_BYTES: usize = 24;
 const SLOT_FILES: [&str; 2] = ["even", "odd"];
+/// Extensions are read at each start, so after so many bytes of content the value should be replaced.
+const EXTENDED_BYTES_MAX: usize = 16 << 20;
+const FASTEST_COMPRESSION: u8 = 1;
 
 /// A *checkout* is a grant of licenses to a client, which ends when the client *checks in*. This
 /// file is a ring buffer with the ids of recently checked-in checkouts, 16 bytes each, so that the
@@ -46,7 +53,17 @@ pub struct UsageStore {
     next_checked_in: usize,
     /// The sequence number of the stored value. The next value goes into the other file.
     sequence: u64,
+    /// `None` unless this process has saved the value, and no write has failed since.
+    end: Option<ValueEnd>,
     _lock: Arc<DirectoryLock>,
+}
+
+/// Where the next extension goes.
+#[derive(Debug)]
+struct ValueEnd {
+    offset: usize,
+    checksum: u32,
+    extended_bytes: usize,
 }
 
 /// The batches of engines' reports that the journal has no room for. Each is a file `reports-N` in
@@ -67,7 +84,13 @@ pub enum StoredJournal {
 
 impl UsageStore {
     pub(crate) fn new(data_dir: &Path, lock: Arc<DirectoryLock>) -> Self {
-        Self { directory: data_dir.join("usage"), next_checked_in: 0, sequence: 0, _lock: lock }
+        Self {
+            directory: data_dir.join("usage"),
+            next_checked_in: 0,
+            sequence: 0,
+            end: None,
+            _lock: lock,
+        }
     }
 
     #[must_use]
@@ -87,6 +110,7 @@ impl UsageStore {
     /// # Errors
     /// The value can't be written. The call can be retried.
     pub fn save(&mut self, content: &[u8]) -> Result<(), StorageError> {
+        self.end = None;
         let sequence = self.sequence + 1;
         let path = slot_path(&self.directory, sequence);
         let header = header(sequence, content);
@@ -101,6 +125,39 @@ impl UsageStore {
         };
         written.map_err(|source| StorageError::io(&path, "writing the usage journal", source))?;
         self.sequence = sequence;
+        let (offset, checksum) = (HEADER_BYTES + content.len(), crc32c::crc32c(&header));
+        self.end = Some(ValueEnd { offset, checksum, extended_bytes: 0 });
+        Ok(())
+    }
+
+    /// Otherwise, the next write must be [`UsageStore::save`].
+    #[must_use]
+    pub fn can_extend(&self) -> bool {
+        self.end.as_ref().is_some_and(|end| end.extended_bytes < EXTENDED_BYTES_MAX)
+    }
+
+    /// Appends to the value. On return that is on disk. Releases before format level 6 don't read it.
+    ///
+    /// # Errors
+    /// It can't be written, and may or may not be part of the value.
+    pub fn extend(&mut self, content: &[u8]) -> Result<(), StorageError> {
+        let path = slot_path(&self.directory, self.sequence);
+        let write = |end: Option<ValueEnd>| {
+            let ValueEnd { offset, checksum, extended_bytes } =
+                end.ok_or(io::ErrorKind::NotFound)?;
+            let packed = compress_to_vec(content, FASTEST_COMPRESSION);
+            let length = u32::try_from(packed.len()).map_err(io::Error::other)?;
+            let checksum = crc32c::crc32c_append(checksum, &packed);
+            let record = [&length.to_le_bytes()[..], &checksum.to_le_bytes(), &packed].concat();
+            let file = OpenOptions::new().write(true).open(&path)?;
+            file.write_all_at(&record, offset as u64)?;
+            file.sync_data()?;
+            let extended_bytes = extended_bytes + content.len();
+            Ok(ValueEnd { offset: offset + record.len(), checksum, extended_bytes })
+        };
+        let end = write(self.end.take())
+            .map_err(|source| StorageError::io(&path, "writing the usage journal", source))?;
+        self.end = Some(end);
         Ok(())
     }
 
@@ -153,6 +210,7 @@ impl UsageStore {
             StorageError::io(&self.directory, "setting a damaged journal aside", source)
         })?;
         self.sequence = 0;
+        self.end = None;
         Ok(quarantine_dir)
     }
 }
@@ -267,13 +325,29 @@ fn read_newest(directory: &Path) -> (u64, StoredJournal) {
     };
     let slots = SLOT_FILES.into_iter().map(|name| fs::read(directory.join(name)));
     let slots: Vec<io::Result<Vec<u8>>> = slots.filter(|read| !is_absent(read)).collect();
-    let valid = slots.iter().flatten().filter_map(|bytes| decode_slot(bytes));
-    let newest = valid.max_by_key(|(sequence, _)| *sequence);
+    let valid = slots.iter().flatten().filter_map(|bytes| Some((decode_slot(bytes)?, bytes)));
+    let newest = valid.max_by_key(|((sequence, _), _)| *sequence);
     match newest {
-        Some((sequence, content)) => (sequence, StoredJournal::Value(content.to_vec())),
+        Some(((sequence, content), slot)) => {
+            (sequence, StoredJournal::Value(with_extensions(slot, content)))
+        }
         None if slots.is_empty() => (0, StoredJournal::Empty),
         None => (0, StoredJournal::Damaged),
     }
+}
+
+/// `content` is that of the valid `slot`.
+fn with_extensions(slot: &[u8], content: &[u8]) -> Vec<u8> {
+    let mut checksum = crc32c::crc32c(&slot[..HEADER_BYTES]);
+    let mut rest = &slot[HEADER_BYTES + content.len()..];
+    let extensions = std::iter::from_fn(|| {
+        let length = u32::from_le_bytes(rest.split_off(..4)?.try_into().ok()?);
+        let stored_checksum = rest.split_off(..4)?;
+        let packed = rest.split_off(..usize::try_from(length).ok()?)?;
+        checksum = crc32c::crc32c_append(checksum, packed);
+        (stored_checksum == checksum.to_le_bytes()).then(|| decompress_to_vec(packed).ok())?
+    });
+    std::iter::once(content.to_vec()).chain(extensions).flatten().collect()
 }
 
 fn header(sequence: u64, content: &[u8]) -> Vec<u8> {
@@ -336,6 +410,25 @@ mod tests {
         drop(usage);
         assert_eq!(read_usage(data_dir.path()).unwrap(), value("4"));
         assert_eq!(store(data_dir.path()).1, value("4"));
+    }
+
+    #[test]
+    fn a_value_has_its_own_whole_extensions_and_no_others() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let directory = data_dir.path().join("usage");
+        let (mut usage, _) = store(data_dir.path());
+        assert!(!usage.can_extend());
+        usage.save(b"a").unwrap();
+        usage.extend(b"b").unwrap();
+        usage.extend(b"c").unwrap();
+        assert_eq!(read_newest(&directory).1, value("abc"));
+        let whole = fs::read(directory.join("odd")).unwrap();
+        fs::write(directory.join("odd"), &whole[..whole.len() - 1]).unwrap();
+        assert_eq!(read_newest(&directory).1, value("ab"));
+        // The second of these takes the place of `a`, right before its extensions.
+        usage.save(b"x").unwrap();
+        usage.save(b"a").unwrap();
+        assert_eq!(read_newest(&directory).1, value("a"));
     }
 
     #[test]

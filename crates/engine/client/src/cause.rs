@@ -52,6 +52,11 @@ pub fn describe_cause(cause: DenialCause) -> Option<CauseText> {
             "Check that a majority of the nodes run and can reach each other, and that the engines can reach \
              the nodes of other sites.",
         ),
+        DenialCause::Overloaded => (
+            "overloaded",
+            "the node lacks processor time, and serves running calls first",
+            "Raise the node's CPU limit, or move other programs off its machine.",
+        ),
     };
     Some(CauseText { name, meaning, advice })
 }

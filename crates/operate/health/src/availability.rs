@@ -31,6 +31,8 @@ pub struct FeatureAvailability {
     pub ended_sites: Vec<String>,
     /// Units of backup sets (spare licenses for the outage of a site) that are not active.
     pub on_standby: u64,
+    /// The part of `entitled` that active backup sets add.
+    pub from_backup_sets: u64,
 }
 
 fn free_units(pool: &v1::PoolStatus, status: &v1::StatusResponse) -> u64 {
@@ -82,6 +84,9 @@ impl FeatureAvailability {
         match (pool.withheld_reason, pool.state()) {
             (0, v1::SetState::Active) => {
                 self.entitled += pool.entitled;
+                if pool.kind() == v1::SetKind::Backup {
+                    self.from_backup_sets += pool.entitled;
+                }
                 self.free += free;
                 self.free_reserved = self.free_reserved.saturating_add(pool.free_reserved);
             }

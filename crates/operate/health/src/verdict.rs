@@ -110,7 +110,11 @@ impl ClusterOverview {
 
     /// Where nodes can grant licenses now, such as ` at all 3 sites, except for cpa`.
     fn granting_scope(&self) -> (Grade, String) {
-        let sites = &self.status.sites;
+        let is_witness = |site: &str| {
+            let mut nodes = self.nodes().filter(|node| node.site == site).peekable();
+            nodes.peek().is_some() && nodes.all(|node| node.is_witness)
+        };
+        let sites = Vec::from_iter(self.status.sites.iter().filter(|site| !is_witness(&site.name)));
         let granting_site_count =
             sites.iter().filter(|site| site.live_nodes > 0 && !site.drained).count();
         let at_sites = match sites.len() {
@@ -209,6 +213,15 @@ mod tests {
         }
     }
 
+    fn make_west_a_witness(status: &mut v1::StatusResponse) {
+        status.sites[0].name = "west".to_owned();
+        status.nodes.push(v1::NodeStatus {
+            site: "west".to_owned(),
+            is_witness: true,
+            ..status.nodes[0].clone()
+        });
+    }
+
     fn move_calls_to_west(status: &mut v1::StatusResponse) {
         status.sites[0].live_nodes = 0;
         status.nodes[0].site = "west".to_owned();
@@ -242,7 +255,7 @@ mod tests {
     fn the_verdict_is_good_only_if_calls_get_licenses_everywhere() {
         type Change = fn(&mut v1::StatusResponse);
         // A change to a healthy status, and the expected grade and end of the verdict.
-        let cases: [(Change, Grade, &str); 12] = [
+        let cases: [(Change, Grade, &str); 13] = [
             (end_contract_of_tts, Grade::Bad, "except for tts."),
             (end_contract_of_west, Grade::Bad, "except for cpa at west."),
             (move_calls_to_west, Grade::Warn, "Site east is down, and its calls run at west."),
@@ -253,6 +266,7 @@ mod tests {
             ),
             (exhaust_west_set, Grade::Bad, "except for cpa at west."),
             (|_| {}, Grade::Good, "at both sites."),
+            (make_west_a_witness, Grade::Good, "Calls get licenses."),
             (|status| status.sites[0].live_nodes = 0, Grade::Warn, "licenses. Site east is down."),
             (|status| status.sites[0].drained = true, Grade::Warn, "Site east is drained."),
             (

@@ -221,6 +221,8 @@ pub enum Command {
     CountActivation { set: SetName },
     /// An operator decides whether two sites serve without a quorum.
     SetTwoSites(crate::TwoSites),
+    /// Like `SetDay`, but the day before still lasts somewhere. `SetDay` follows at noon.
+    SetMorning { day: Date },
 }
 
 impl Command {

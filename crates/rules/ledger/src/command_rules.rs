@@ -76,7 +76,9 @@ impl Command {
             Self::ConfirmStopped { .. } | Self::RecordBackup => (4, AnyNode, false),
             Self::RevokeCertificate { .. } => (4, AnyNode, true),
             Self::AggregateUsage { node, segment } => (segment.level(), Node(*node), false),
-            Self::Suspect { .. } | Self::CountActivation { .. } => (6, Leader, false),
+            Self::Suspect { .. } | Self::CountActivation { .. } | Self::SetMorning { .. } => {
+                (6, Leader, false)
+            }
             Self::SetTwoSites(_) => (6, AnyNode, true),
             Self::CountBurstUse { .. } => (4, Leader, false),
             Self::CountReports { node, reports } => {

@@ -97,13 +97,14 @@ pub use record::report_dedup::ReportDeduplicator;
 pub use record::sign_ins;
 pub use record::usage::{AggregatedUsage, SeriesUsageTotals};
 pub use replica::{AppliedTimes, Replica};
+pub use sites::contracts::{ContractDay, ExpiryKind, HALF_DAY_MS, NOON_LEVEL};
 pub use sites::failover::{ActivationCause, ActivationEpisode, BackupSetState};
 pub use sites::layout::TwoSites;
 pub use sites::overrides::OverrideTarget;
 pub use sites::placement::{AwayPolicy, FailoverMode, HomeSetting, Placement, PlacementError};
 pub use sites::resident::{AutonomyReport, EpisodeAge, LocalActivation, UnlimitedSet};
 pub use sites::sets::{
-    ContractPhase, ExpiryKind, InstalledEntitlement, NotServedReason, SetRecord, SetState, SetTable,
+    ContractPhase, InstalledEntitlement, NotServedReason, SetRecord, SetState, SetTable,
 };
 pub use sites::site::{DrainOrder, Outage, SiteHealthRecord};
 pub use sites::terms::TERMS_LEVEL;
@@ -178,6 +179,9 @@ pub struct Ledger {
     revoked_certificates: BTreeSet<CertificateId>,
     #[serde(default, skip_serializing_if = "is_default")]
     two_sites: TwoSites,
+    /// It is not noon of `today` yet.
+    #[serde(default, skip_serializing_if = "is_default")]
+    is_morning: bool,
 }
 
 /// A node that was admitted to the cluster. A removed node stays in the ledger, so that its id is
@@ -361,7 +365,8 @@ impl Ledger {
             Command::InstallEntitlement { envelope, parser } => {
                 return self.install_entitlement(envelope, *parser);
             }
-            Command::SetDay { day } => self.set_day(*day),
+            Command::SetDay { day } => self.set_day(ContractDay::afternoon(*day)),
+            Command::SetMorning { day } => self.set_day(ContractDay::morning(*day)),
             Command::OpenLease { node, process, after, dead_processes, takeover_seq } => {
                 return self.open_lease(*node, *process, *after, dead_processes, *takeover_seq);
             }

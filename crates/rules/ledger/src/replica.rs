@@ -238,6 +238,7 @@ impl AppliedTimes {
             | Command::RotateReceiptKey { .. }
             | Command::RetireKeys { .. }
             | Command::SetDay { .. }
+            | Command::SetMorning { .. }
             | Command::CloseLease { .. }
             | Command::ListCalls { .. }
             | Command::Unfence { .. }

@@ -43,7 +43,7 @@ const SITES: [&str; 2] = ["east", "west"];
 impl EntitlementGenerator {
     pub(crate) fn new(plan: &RunPlan) -> Self {
         let key = SigningKey::from_bytes(&[7; 32]);
-        let is_last_day = plan.midnight_at.is_some();
+        let is_last_day = plan.last_day_ends_at.is_some();
         Self { key, serial: 0, max_units: plan.max_units, autonomy_s: plan.autonomy_s, is_last_day }
     }
 

@@ -85,6 +85,7 @@ impl SimWorld {
             | Command::Ordered { .. }
             | Command::Announce { .. }
             | Command::SetDay { .. }
+            | Command::SetMorning { .. }
             | Command::RaiseLevel { .. }
             | Command::Place { .. }
             | Command::Activate { .. }

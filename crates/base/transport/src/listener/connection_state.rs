@@ -243,6 +243,10 @@ impl ConnectionState {
         }
     }
 
+    pub(crate) fn is_overloaded(&self) -> bool {
+        self.scheduler.as_ref().is_some_and(|scheduler| scheduler.is_overloaded(self.client))
+    }
+
     /// Starts the task of the connection. Dropping `connection_tasks` aborts it.
     pub(crate) fn spawn_connection(
         &self,

@@ -19,6 +19,8 @@
 //!
 //! If client C arrives now, it starts at the scheduler's *virtual time* of 18 ms: the runtime that
 //! B had when it was last chosen. If C started at 0, it could keep the thread to itself for 21 ms.
+//!
+//! The scheduler also tells services when it is [overloaded](super::overload), so that they can shed load.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::future::poll_fn;
@@ -38,6 +40,7 @@ use tokio::time::Instant;
 
 use crate::listener::fair_semaphore::limit_reached_counter;
 use crate::listener::handshakes::StallTimer;
+use crate::listener::overload::{StandingQueue, Starvation};
 
 /// Spawns tasks on one [`FairScheduler`]. Cheap to clone.
 #[derive(Clone)]
@@ -103,6 +106,7 @@ struct RunQueue {
     prune_threshold: usize,
     /// Set while the [`FairScheduler`] has nothing to do.
     idle_waker: Option<Waker>,
+    starvation: Starvation,
 }
 
 /// One client's CPU usage and queued tasks.
@@ -112,8 +116,9 @@ struct CpuAccount {
     /// Requests and handshakes that were woken after a poll. They run before `new_tasks`.
     resumed_tasks: VecDeque<Arc<ScheduledTask>>,
     /// Tasks that were never polled, and connections. Each is stored with the client's virtual
-    /// runtime at the time when it was queued.
-    new_tasks: VecDeque<(Duration, Arc<ScheduledTask>)>,
+    /// runtime at the time when it was queued, and with that time.
+    new_tasks: VecDeque<(Duration, Instant, Arc<ScheduledTask>)>,
+    standing_queue: StandingQueue,
 }
 
 /// After this much work, the scheduler yields so that tokio can poll for I/O. So it soon learns
@@ -133,6 +138,13 @@ impl SchedulerHandle {
     /// connection keeps one clone.
     pub(crate) fn load(&self) -> usize {
         Arc::strong_count(&self.handle_count)
+    }
+
+    pub(crate) fn is_overloaded(&self, client: ClientId) -> bool {
+        let Some(queue) = self.queue.upgrade() else { return false };
+        let queue = locked(&queue);
+        queue.starvation.is_overloaded()
+            || queue.accounts.get(&client).is_some_and(|it| it.standing_queue.is_overloaded())
     }
 
     /// Starts a task. If the [`FairScheduler`] is gone, the task is dropped.
@@ -201,14 +213,16 @@ impl FairScheduler {
             let first_task = poll_fn(|cx| self.poll_next_task(cx)).await;
             let has_more_tasks = self.run_time_slice(first_task);
             if has_more_tasks {
+                let yielded_at = Instant::now();
                 yield_now().await;
+                locked(&self.queue).starvation.on_step(yielded_at, Instant::now());
             }
         }
     }
 
     fn poll_next_task(&self, cx: &Context<'_>) -> Poll<Arc<ScheduledTask>> {
         let mut queue = locked(&self.queue);
-        let next = queue.pop(&self.long_waits);
+        let next = queue.pop(Instant::now(), &self.long_waits);
         queue.idle_waker = next.is_none().then(|| cx.waker().clone());
         next.map_or(Poll::Pending, Poll::Ready)
     }
@@ -223,6 +237,7 @@ impl FairScheduler {
             let now = Instant::now();
             let mut queue = locked(&self.queue);
             queue.charge(task.client, now - poll_start);
+            queue.starvation.on_step(poll_start, now);
             poll_start = now;
             if has_finished {
                 queue.tasks.remove(task.key);
@@ -231,7 +246,7 @@ impl FairScheduler {
             if now - slice_start >= TIME_SLICE || !coop::has_budget_remaining() {
                 return !queue.runnable_clients.is_empty();
             }
-            let Some(next) = queue.pop(&self.long_waits) else { return false };
+            let Some(next) = queue.pop(now, &self.long_waits) else { return false };
             task = next;
         }
     }
@@ -323,7 +338,7 @@ impl RunQueue {
         let runtime = account.virtual_runtime;
         match priority {
             TaskPriority::Resumed => account.resumed_tasks.push_back(task),
-            TaskPriority::New => account.new_tasks.push_back((runtime, task)),
+            TaskPriority::New => account.new_tasks.push_back((runtime, Instant::now(), task)),
         }
         if was_idle {
             self.runnable_clients.insert((runtime, client));
@@ -331,12 +346,13 @@ impl RunQueue {
     }
 
     /// Takes the next task of the client with the lowest virtual runtime.
-    fn pop(&mut self, long_waits: &Counter) -> Option<Arc<ScheduledTask>> {
+    fn pop(&mut self, now: Instant, long_waits: &Counter) -> Option<Arc<ScheduledTask>> {
         let &(runtime, client) = self.runnable_clients.first()?;
         self.virtual_time = self.virtual_time.max(runtime);
         let account = self.accounts.get_mut(&client)?;
         let task = account.resumed_tasks.pop_front().or_else(|| {
-            let (runtime_when_queued, task) = account.new_tasks.pop_front()?;
+            let (runtime_when_queued, queued_at, task) = account.new_tasks.pop_front()?;
+            account.standing_queue.on_dequeued(now, queued_at);
             if runtime - runtime_when_queued > LONG_WAIT_THRESHOLD {
                 long_waits.increment(1);
             }
@@ -407,7 +423,7 @@ mod tests {
         }
         let mut queue = locked(&scheduler.queue);
         let next = || {
-            let client = queue.pop(&scheduler.long_waits)?.client;
+            let client = queue.pop(Instant::now(), &scheduler.long_waits)?.client;
             let (_, _, duration) = tasks.iter().find(|(id, ..)| *id == client.0)?;
             queue.charge(client, *duration);
             Some(client.0)

@@ -24,6 +24,7 @@ mod handshakes;
 pub(crate) mod http;
 pub(crate) mod metering;
 pub(crate) mod open_files;
+mod overload;
 pub(crate) mod pseudonyms;
 mod rejections;
 pub(crate) mod server;

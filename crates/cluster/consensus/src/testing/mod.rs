@@ -21,7 +21,7 @@ use crate::codec;
 use crate::consensus::Consensus;
 use crate::peers::WireVoteRequest;
 use crate::skip::EntrySkip;
-use crate::types::{CommandBatch, Entry, TypeConfig, Vote};
+use crate::types::{CommandBatch, TypeConfig, Vote};
 
 /// The value of `--skip-entry` that skips the newest entry with commands.
 ///
@@ -29,7 +29,7 @@ use crate::types::{CommandBatch, Entry, TypeConfig, Vote};
 /// The log can't be read.
 pub fn skip_for_newest_entry(log: &LogStore) -> io::Result<Option<EntrySkip>> {
     for (index, bytes) in log.read(log.indexes(), usize::MAX)?.iter().rev() {
-        let entry: Entry = codec::decode(bytes, "a log entry")?;
+        let (entry, _) = codec::decode_stored_entry(bytes)?;
         if let EntryPayload::Normal(CommandBatch(commands)) = entry.payload {
             return Ok(Some(EntrySkip::for_entry(*index, &commands)));
         }

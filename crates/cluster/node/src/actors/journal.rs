@@ -17,7 +17,8 @@ use leasehold_ledger::Replica;
 use leasehold_ledger::command::{Command, CommandOutcome, CommandRefusal, MemberChange};
 use leasehold_ledger::id::CheckoutId;
 use leasehold_ledger::usage::journal::{
-    AddReportOutcome, DroppedSegments, Journal, REPORTS_PER_SPOOLED_BATCH,
+    AddReportOutcome, DroppedSegments, JOURNAL_CHANGES_LEVEL, Journal, JournalChange,
+    REPORTS_PER_SPOOLED_BATCH,
 };
 use leasehold_ledger::usage::{EngineReport, UsageCounter, UsageCounts};
 use leasehold_storage::{StorageError, StoredJournal, UsageStore};
@@ -115,18 +116,27 @@ pub struct JournalTask {
     report_waiters: Vec<ReplyTo<Option<usize>>>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 enum JournalFile {
-    /// It has everything that the journal in memory has.
-    Current,
+    /// With these changes appended, it has everything that the journal in memory has.
+    Lacks(Vec<u8>),
+    /// It has to be replaced.
     Outdated,
     /// It is unreadable or belongs to another node, and has to be set aside.
     Damaged,
 }
 
 impl JournalFile {
+    const CURRENT: Self = Self::Lacks(Vec::new());
+
+    fn note(&mut self, change: &JournalChange) {
+        if let Self::Lacks(changes) = self {
+            change.append_to(changes);
+        }
+    }
+
     fn outdate(&mut self) {
-        if *self == Self::Current {
+        if *self != Self::Damaged {
             *self = Self::Outdated;
         }
     }
@@ -147,7 +157,7 @@ impl JournalTask {
             context,
             store: Some(store),
             journal: None,
-            file: JournalFile::Current,
+            file: JournalFile::CURRENT,
             has_save_failed: false,
             spool_retry_at: None,
             aggregations: JoinSet::new(),
@@ -216,9 +226,11 @@ impl JournalTask {
     async fn handle(&mut self, request: JournalRequest) -> Result<(), BoxError> {
         match request {
             JournalRequest::StoreReport { report, reply } => {
-                let counted = report.counted.clone();
-                match self.journal().add_report(report) {
-                    AddReportOutcome::Added => record_usage_metrics(&counted),
+                match self.journal().add_report(report.clone()) {
+                    AddReportOutcome::Added => {
+                        record_usage_metrics(&report.counted);
+                        self.file.note(&JournalChange::Report(report));
+                    }
                     AddReportOutcome::Duplicate => {}
                     AddReportOutcome::QueueFull => {
                         reply.send(None);
@@ -230,7 +242,6 @@ impl JournalTask {
                         self.next_aggregation_at.min(Instant::now() + RETRY_DELAY);
                 }
                 // The next tick saves all reports that have arrived since the last one.
-                self.file.outdate();
                 self.report_waiters.push(reply);
             }
             JournalRequest::Snapshot { reply } => {
@@ -281,10 +292,14 @@ impl JournalTask {
             let series =
                 self.context.consensus.read(|replica| replica.ledger.usage().totals.series);
             let day = self.context.calendar.today();
-            self.journal().add_usage(series, day, &usage);
-            self.file.outdate();
+            self.change(JournalChange::Usage { series, day, usage });
         }
         self.save().await
+    }
+
+    fn change(&mut self, change: JournalChange) {
+        self.file.note(&change);
+        self.journal().apply(change);
     }
 
     /// Writes the journal to disk if it has changed, and then acknowledges the engine reports in
@@ -293,19 +308,32 @@ impl JournalTask {
         if self.file == JournalFile::Damaged {
             self.set_aside_damaged().await?;
         }
-        if self.file != JournalFile::Outdated {
-            return Ok(());
-        }
         let Some(journal) = &self.journal else { return Ok(()) };
-        let bytes = journal.to_bytes();
-        let saved = self.with_store(move |store| store.save(&bytes)).await?;
+        let can_extend = || {
+            self.store.as_ref().is_some_and(UsageStore::can_extend)
+                && self.context.consensus.read(|replica| replica.ledger.level())
+                    >= JOURNAL_CHANGES_LEVEL
+        };
+        let saved = match &self.file {
+            JournalFile::Damaged => return Ok(()),
+            JournalFile::Lacks(changes) if changes.is_empty() => Ok(()),
+            JournalFile::Lacks(changes) if can_extend() => {
+                let changes = changes.clone();
+                self.with_store(move |store| store.extend(&changes)).await?
+            }
+            JournalFile::Lacks(_) | JournalFile::Outdated => {
+                let bytes = journal.to_bytes();
+                self.with_store(move |store| store.save(&bytes)).await?
+            }
+        };
         if saved.is_ok() {
-            self.file = JournalFile::Current;
+            self.file = JournalFile::CURRENT;
             let journal = self.journal();
             let waiting =
                 journal.report_backlog() + journal.spooled_batches * REPORTS_PER_SPOOLED_BATCH;
             self.report_waiters.drain(..).for_each(|reply| reply.send(Some(waiting)));
         } else {
+            self.file = JournalFile::Outdated;
             self.report_waiters.retain(|reply| !reply.is_abandoned());
         }
         self.log_save_result(saved.err());
@@ -397,11 +425,11 @@ impl JournalTask {
         }
         let Some(journal) = &mut self.journal else { return Ok(()) };
         if journal.seal() {
-            self.file.outdate();
+            self.file.note(&JournalChange::Sealed);
         }
         self.save().await?;
         // Only what is on disk may be sent.
-        if self.file != JournalFile::Current {
+        if self.file != JournalFile::CURRENT {
             return Ok(());
         }
         let Some(journal) = &self.journal else { return Ok(()) };
@@ -439,10 +467,11 @@ impl JournalTask {
         let is_aggregated =
             segment.is_none_or(|number| self.on_segment_outcome(number, outcomes.next()));
         let are_counted = reports.is_empty() || outcomes.next() == Some(CommandOutcome::Done);
-        if are_counted {
-            self.journal().on_reports_counted(&reports);
+        if are_counted && !reports.is_empty() {
+            self.change(JournalChange::ReportsCounted(
+                reports.iter().map(EngineReport::id).collect(),
+            ));
         }
-        self.file.outdate();
         let journal = self.journal();
         let is_empty = journal.oldest_sealed().is_none()
             && journal.reports().next().is_none()
@@ -472,7 +501,7 @@ impl JournalTask {
     fn on_segment_outcome(&mut self, number: u64, outcome: Option<CommandOutcome>) -> bool {
         match outcome {
             Some(CommandOutcome::Done) => {
-                self.journal().on_aggregated(number);
+                self.change(JournalChange::Aggregated { number });
                 true
             }
             Some(CommandOutcome::Refused(CommandRefusal::AlreadyAggregated {
@@ -485,6 +514,7 @@ impl JournalTask {
                 if let Some(dropped) = self.journal().on_refused(last, digest) {
                     self.report_dropped(dropped);
                 }
+                self.file.outdate();
                 true
             }
             Some(_) | None => false,

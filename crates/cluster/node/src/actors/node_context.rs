@@ -296,6 +296,11 @@ impl NodeContext {
         self.reports_and_lag().await.map(|(reports, _)| reports)
     }
 
+    /// Asks no other node.
+    pub async fn node_reports_if_leading(&self) -> Option<NodeReports> {
+        self.allocator.node_reports().await
+    }
+
     pub async fn reports_and_lag(&self) -> Option<(NodeReports, ReplicationLag)> {
         // This node's own allocator is asked first. If this node is a leader without a quorum,
         // `leader` returns `None`, but the allocator still has the last reports and their age.

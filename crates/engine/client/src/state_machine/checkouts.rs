@@ -78,21 +78,23 @@ impl ClientMachine {
 
     /// Chooses the node for a checkout. If there is none, it schedules the session's next attempt.
     fn route_checkout(&mut self, now_ms: u64, key: CheckoutKey) -> Option<NodeIndex> {
-        let session = self.sessions.get_mut(&key)?;
-        match self.router.route(now_ms, None, &session.denied_until) {
+        match self.router.route(now_ms, None, &self.sessions.get(&key)?.denied_until) {
             RouteDecision::WaitUntil(until_ms) => {
-                session.defer_until(until_ms);
+                self.sessions.get_mut(&key)?.defer_until(until_ms);
                 let outage = self.describe_outage();
                 if let Some(asking) = self.asking_stage(key) {
                     asking.last_failure = Some(outage);
                 }
+            }
+            RouteDecision::Node(node) if self.hold_back(now_ms, key, node) => {
+                return self.route_checkout(now_ms, key);
             }
             RouteDecision::Node(node) => {
                 let link = &self.links[node];
                 if link.detector.checkouts().len() - link.waiting_count < PROMPT_STREAMS_MAX {
                     return Some(node);
                 }
-                session.set_next_attempt(now_ms + STREAM_RETRY_DELAY_MS);
+                self.sessions.get_mut(&key)?.set_next_attempt(now_ms + STREAM_RETRY_DELAY_MS);
             }
         }
         self.reschedule(key);

@@ -25,6 +25,7 @@ impl ClientMachine {
         if denial.is_shortage() {
             self.check_in_expired_checkout(now_ms, key, rpc.node);
         }
+        self.note_overload(now_ms, rpc.node, &denial);
         let request_id = self.new_request_id();
         let verdict = self.weigh_denial(now_ms, key, rpc.node, &denial);
         let pause_ms = match verdict {

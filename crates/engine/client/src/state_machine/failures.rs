@@ -14,6 +14,8 @@ use crate::router::NodeIndex;
 
 /// A failure takes about 300 bytes.
 const MAX_FAILURES: usize = 20_000;
+/// A report to an overloaded node has only enough for an alert. The others follow afterwards.
+const FAILURES_DURING_OVERLOAD: usize = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct FailureOutbox {
@@ -42,7 +44,11 @@ impl ClientMachine {
     #[must_use]
     pub fn failure_report(&self, now_ms: u64) -> Option<FailureReport> {
         let outbox = &self.failures;
-        let oldest = outbox.failures.iter().take(ITEMS_PER_REQUEST_MAX);
+        let node = self.router.best_answering().unwrap_or_default();
+        let count = self
+            .overload_of(now_ms, node)
+            .map_or(ITEMS_PER_REQUEST_MAX, |_| FAILURES_DURING_OVERLOAD);
+        let oldest = outbox.failures.iter().take(count);
         let aged = oldest.map(|(at_ms, failure)| EngineFailure {
             age_ms: now_ms.saturating_sub(*at_ms),
             ..failure.clone()
@@ -50,7 +56,7 @@ impl ClientMachine {
         self.has_failures().then(|| FailureReport {
             failures: aged.collect(),
             has_omissions: outbox.has_omissions,
-            node: self.router.best_answering().unwrap_or_default(),
+            node,
         })
     }
 

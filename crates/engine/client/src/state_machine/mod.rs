@@ -50,6 +50,7 @@ mod flush;
 mod hedging;
 mod last_renewal;
 mod moves;
+mod overload;
 mod pings;
 mod reports;
 mod retry_window;
@@ -202,6 +203,7 @@ struct NodeLink {
     waiting_count: usize,
     /// Why the node is down.
     last_failure: Option<String>,
+    overload: Option<overload::Overload>,
 }
 
 /// An RPC that has not completed yet.

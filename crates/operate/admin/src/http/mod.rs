@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 pub use readiness::{
     NEW_CHECKOUTS_CHECK, RESPONSIVE_CHECK, Readiness, ReadinessCheck, SITE_OPEN_CHECK,
 };
-pub use telemetry::{Telemetry, TelemetryInstallError};
+pub use telemetry::{MetricsSource, Telemetry, TelemetryInstallError};
 
 /// What `/metrics` and `/readyz` show.
 #[derive(Clone, Debug)]
@@ -110,7 +110,7 @@ async fn metrics(
         observations.record_scrape(Moment(Clock::Steady.now()));
     }
     let content_type = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
-    (content_type, scrapes.get_or_render(|| state.telemetry.render()).await).into_response()
+    (content_type, scrapes.get_or_render(state.telemetry.render()).await).into_response()
 }
 
 async fn livez(State(state): State<HttpState>) -> (StatusCode, String) {

@@ -30,7 +30,7 @@ struct RenderedMetrics {
 impl ScrapeCoalescer {
     /// Returns a page whose rendering began after this call, so it is never older than the request.
     /// All requests that wait get the same page.
-    pub(super) async fn get_or_render(&self, render: impl FnOnce() -> String) -> Bytes {
+    pub(super) async fn get_or_render(&self, render: impl Future<Output = String>) -> Bytes {
         let requested_at = Instant::now();
         let mut newest = self.0.lock().await;
         if let Some(page) = &*newest {
@@ -42,7 +42,7 @@ impl ScrapeCoalescer {
             sleep_until(page.next_render_at).await;
         }
         let began = Instant::now();
-        let text = Bytes::from(render());
+        let text = Bytes::from(render.await);
         let next_render_at = Instant::now() + MAX_PAUSE.min(began.elapsed() * PAUSE_FACTOR);
         newest.insert(RenderedMetrics { text, began, next_render_at }).text.clone()
     }
@@ -62,9 +62,9 @@ mod tests {
         let old = RenderedMetrics { text: Bytes::new(), began: Instant::now(), next_render_at };
         let page = ScrapeCoalescer(Arc::new(Mutex::new(Some(old))));
         let renders = Cell::new(0);
-        let render = || format!("page {}", renders.replace(renders.get() + 1));
-        assert_eq!(join_all((0..100).map(|_| page.get_or_render(render))).await, ["page 0"; 100]);
+        let render = async || format!("page {}", renders.replace(renders.get() + 1));
+        assert_eq!(join_all((0..100).map(|_| page.get_or_render(render()))).await, ["page 0"; 100]);
         assert_eq!(Instant::now(), next_render_at);
-        assert_eq!(page.get_or_render(render).await, "page 1");
+        assert_eq!(page.get_or_render(render()).await, "page 1");
     }
 }

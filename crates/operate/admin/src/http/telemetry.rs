@@ -1,13 +1,11 @@
 //! The Prometheus exporter of the process, which `/metrics` renders.
 //!
-//! It has two registries. The global recorder collects what any code records through the `metrics`
-//! crate. A second registry holds the metrics that describe the node's current state, and the
-//! monitor replaces it as a whole, so that stale series disappear.
-//! Metrics with very many series are only built when Prometheus asks for them.
+//! The global recorder collects what any code records through the `metrics` crate. The metrics that
+//! describe the node's current state come from a [`MetricsSource`], at each scrape.
 
-use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
+use futures::future::BoxFuture;
 use leasehold_host::LogQueue;
 use metrics_exporter_prometheus::{
     BuildError, Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder,
@@ -18,21 +16,14 @@ use metrics_process::Collector;
 #[derive(Clone, Debug)]
 pub struct Telemetry {
     handle: PrometheusHandle,
-    /// The metrics that [`Telemetry::publish_state`] has set last.
-    state: Arc<Mutex<Option<PrometheusHandle>>>,
-    deferred: Arc<Mutex<Option<DeferredMetrics>>>,
+    state: Arc<Mutex<Option<Weak<dyn MetricsSource>>>>,
     process: Collector,
     log: Option<LogQueue>,
 }
 
-/// A function that sets metrics.
-#[derive(Clone)]
-struct DeferredMetrics(Arc<dyn Fn() + Send + Sync>);
-
-impl fmt::Debug for DeferredMetrics {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("DeferredMetrics")
-    }
+pub trait MetricsSource: Send + Sync {
+    /// In Prometheus's text format.
+    fn render(&self) -> BoxFuture<'_, String>;
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -54,13 +45,8 @@ impl Telemetry {
         let handle = recorder.handle();
         metrics::set_global_recorder(recorder)
             .map_err(|_| TelemetryInstallError::AlreadyInstalled)?;
-        let telemetry = Self {
-            handle,
-            state: Arc::default(),
-            deferred: Arc::default(),
-            process: Collector::default(),
-            log: None,
-        };
+        let telemetry =
+            Self { handle, state: Arc::default(), process: Collector::default(), log: None };
         telemetry.process.describe();
         leasehold_actor::describe_metrics();
         leasehold_transport::describe_metrics();
@@ -81,35 +67,23 @@ impl Telemetry {
         self.log.as_ref()
     }
 
-    /// Runs `publish` with a new, empty registry, which then replaces the registry of the node's
-    /// state. So the metrics of a removed license set or member disappear.
-    pub fn publish_state(&self, publish: impl FnOnce()) {
-        *self.state() = Some(fill_registry(publish));
-    }
-
-    /// Runs `publish` with an empty registry at each scrape, until the next call replaces it.
-    pub fn publish_at_scrapes(&self, publish: impl Fn() + Send + Sync + 'static) {
-        *self.deferred() = Some(DeferredMetrics(Arc::new(publish)));
+    /// Asks `source` at each scrape, for as long as it exists.
+    pub fn read_state_from(&self, source: &Arc<impl MetricsSource + 'static>) {
+        *self.state() = Some(Arc::downgrade(source) as Weak<dyn MetricsSource>);
     }
 
     /// All metrics, in Prometheus's text format.
-    #[must_use]
-    pub fn render(&self) -> String {
+    pub async fn render(&self) -> String {
         self.process.collect();
         self.log.iter().for_each(LogQueue::publish_metrics);
-        let state = self.state().clone();
-        let global_metrics = self.handle.render();
-        let state_metrics = state.map(|state| state.render()).unwrap_or_default();
-        let deferred = self.deferred().clone();
-        let deferred_metrics = deferred.map(|publish| fill_registry(&*publish.0).render());
-        global_metrics + &state_metrics + &deferred_metrics.unwrap_or_default()
+        let source = self.state().as_ref().and_then(Weak::upgrade);
+        match source {
+            Some(source) => source.render().await + &self.handle.render(),
+            None => self.handle.render(),
+        }
     }
 
-    fn deferred(&self) -> MutexGuard<'_, Option<DeferredMetrics>> {
-        self.deferred.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn state(&self) -> MutexGuard<'_, Option<PrometheusHandle>> {
+    fn state(&self) -> MutexGuard<'_, Option<Weak<dyn MetricsSource>>> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -117,12 +91,6 @@ impl Telemetry {
     pub(super) fn upkeep(&self) {
         self.handle.run_upkeep();
     }
-}
-
-fn fill_registry(publish: impl FnOnce()) -> PrometheusHandle {
-    let recorder = PrometheusBuilder::new().build_recorder();
-    metrics::with_local_recorder(&recorder, publish);
-    recorder.handle()
 }
 
 /// Buckets for durations: from the microseconds of an in-memory grant to the longest wait in a

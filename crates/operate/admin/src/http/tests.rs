@@ -129,14 +129,21 @@ async fn the_server_stops_although_a_client_is_connected() {
 }
 
 #[tokio::test]
-async fn a_removed_license_set_has_no_metrics() {
-    let http = start();
-    for set in ["old", "new"] {
-        test_telemetry().publish_state(|| {
-            metrics::gauge!("leasehold_pool_units", "set" => set).set(1.0);
-        });
+async fn the_state_is_computed_only_at_a_scrape() {
+    struct Scrapes(std::sync::atomic::AtomicU64);
+    impl MetricsSource for Scrapes {
+        fn render(&self) -> futures::future::BoxFuture<'_, String> {
+            Box::pin(async {
+                format!("scrapes {}\n", self.0.fetch_add(1, std::sync::atomic::Ordering::Relaxed))
+            })
+        }
     }
-    let page = http.get("/metrics").await.unwrap();
-    assert!(page.contains("leasehold_pool_units{set=\"new\"} 1"), "{page}");
-    assert!(!page.contains("set=\"old\""), "{page}");
+    let http = start();
+    let source = std::sync::Arc::new(Scrapes(0.into()));
+    test_telemetry().read_state_from(&source);
+    let scrapes = async || {
+        let page = http.get("/metrics").await.unwrap();
+        page.lines().find_map(|line| line.strip_prefix("scrapes ")?.parse::<u64>().ok()).unwrap()
+    };
+    assert!(scrapes().await < scrapes().await);
 }

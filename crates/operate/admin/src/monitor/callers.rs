@@ -41,7 +41,7 @@ const USUAL_LOSS_REASONS: [DenialKind; 4] = [
     DenialKind::ReceiptInvalid,
 ];
 
-/// The leader's counts at one tick of the monitor.
+/// The leader's counts at one moment.
 pub(super) struct CallerSnapshot {
     /// `None`: no leader has sent any since this process started.
     health: Option<CallerHealth>,

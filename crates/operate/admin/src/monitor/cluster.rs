@@ -5,25 +5,28 @@
 //! monitor publishes the totals. They are complete even while Prometheus can't scrape some node.
 //! Peaks come from the leader's history recorder, because nodes have theirs at different times.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use leasehold_ledger::id::{FeatureId, NodeId, PoolId};
 use leasehold_ledger::time::Moment;
 use leasehold_ledger::{Ledger, PoolTotals};
 use leasehold_messages::GrantorReport;
 use leasehold_node::peers::NodeReports;
-use leasehold_node::peers::pool_use::{ClusterPoolUse, PoolUseSums};
 use metrics::{counter, gauge};
 
 use super::callers::CallerSnapshot;
-use super::publish::{PoolPeaks, PoolsSnapshot, to_gauge};
+use super::pools::{PoolPage, PoolPeaks};
+use super::publish::{features, to_gauge};
 use crate::service::status::LiveReports;
 
 /// The state that the leader carries from one tick of the monitor to the next.
+#[derive(Clone)]
 pub(super) struct ClusterTotals {
     /// The cluster's time of day when this node became the leader.
     leading_since_s: u64,
     peaks: PoolPeaks,
+    /// Until the recorder has run, its peaks are missing, or are from an earlier term.
+    are_peaks_current: bool,
     denials: ClusterDenialCounter,
 }
 
@@ -32,45 +35,45 @@ impl ClusterTotals {
         Self {
             leading_since_s,
             peaks: PoolPeaks::default(),
+            are_peaks_current: false,
             denials: ClusterDenialCounter::default(),
         }
     }
 
-    /// Publishes the most units that were in use at one moment. `recorded` has the recorder's peaks
-    /// of the last seconds.
-    pub(super) fn publish_peaks(
+    /// `recorded` has the recorder's peaks of the last seconds.
+    pub(super) fn record_peaks(
         &mut self,
         now: Moment,
-        pools: &PoolsSnapshot,
+        ledger: &Ledger,
         callers: &CallerSnapshot,
         recorded: &BTreeMap<PoolId, u64>,
     ) {
-        // Until the recorder has run, the peaks are missing, or are from an earlier term.
-        if !callers.is_recorded_after(self.leading_since_s) {
+        self.are_peaks_current = callers.is_recorded_after(self.leading_since_s);
+        if !self.are_peaks_current {
             return;
         }
         // The clocks of two nodes are aligned only within a round trip, so calls that followed each
         // other may seem to overlap. After a reduction, nodes may have more units than are entitled.
-        let possible = pools.iter().filter_map(|(id, _, totals)| {
-            let PoolTotals { entitled, live, frozen, .. } = *totals;
-            let max_units = entitled.get().max(live.get() + frozen.get());
-            Some((*id, max_units.min(*recorded.get(id)?)))
+        let possible = recorded.iter().filter_map(|(pool, peak)| {
+            let PoolTotals { entitled, live, frozen, .. } = ledger.pool_totals(*pool)?;
+            Some((*pool, entitled.get().max(live.get() + frozen.get()).min(*peak)))
         });
-        let possible: BTreeMap<PoolId, u64> = possible.collect();
-        let peak_of = |id| possible.get(&id).copied().unwrap_or(0);
-        for (labels, peak) in self.peaks.update(now, pools, peak_of) {
-            gauge!("leasehold_cluster_pool_peak_units", &labels).set(peak);
+        self.peaks.record(now, possible);
+    }
+
+    pub(super) fn count_denials(&mut self, reports: &NodeReports) {
+        self.denials.add(reports);
+    }
+
+    /// Publishes the most units that were in use at one moment.
+    pub(super) fn publish_peaks(&self, pools: &mut PoolPage) {
+        if self.are_peaks_current {
+            pools.add_cluster_peaks(&self.peaks);
         }
     }
 
     /// Publishes the totals. Publishes nothing if a node with a live lease has not reported.
-    pub(super) fn publish(
-        &mut self,
-        ledger: &Ledger,
-        pools: &PoolsSnapshot,
-        reports: &NodeReports,
-    ) {
-        self.denials.add(reports);
+    pub(super) fn publish(&self, ledger: &Ledger, reports: &NodeReports, pools: &mut PoolPage) {
         let live = LiveReports::new(ledger, reports);
         if !live.is_complete {
             return;
@@ -79,26 +82,10 @@ impl ClusterTotals {
         let sum_over_nodes = |value_of: &dyn Fn(&GrantorReport) -> u64| {
             live.reports.values().map(|report| value_of(report)).fold(0, u64::saturating_add)
         };
-        let pool_uses =
-            PoolUseSums::new(ledger, live.reports.iter().map(|(id, report)| (*id, *report)));
-        for (id, spec, ledger_totals) in pools.iter() {
-            let set_units = |state, units| {
-                gauge!("leasehold_cluster_pool_units", &PoolsSnapshot::labels(spec, state))
-                    .set(units);
-            };
-            for (state, units) in PoolsSnapshot::units_by_state(ledger_totals) {
-                set_units(state, units);
-            }
-            let ClusterPoolUse { in_use, held_back, free } = pool_uses.of_pool(*id);
-            for (state, units) in [("in_use", in_use), ("held_back", held_back), ("free", free)] {
-                set_units(state, to_gauge(units));
-            }
-        }
+        pools.add_cluster_use(&live.pool_use(ledger));
         gauge!("leasehold_cluster_checkouts_running")
             .set(to_gauge(sum_over_nodes(&|report| report.running)));
-        let features: BTreeSet<&FeatureId> =
-            pools.iter().map(|(_, spec, _)| &spec.feature).collect();
-        for feature in features {
+        for feature in features(ledger) {
             let label = [("feature", feature.to_string())];
             let waiting =
                 sum_over_nodes(&|report| report.waiting.get(feature).copied().unwrap_or(0));
@@ -110,7 +97,7 @@ impl ClusterTotals {
 }
 
 /// Counts the denials at all nodes since this node began to lead.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct ClusterDenialCounter {
     /// What each node reported last: its denials since its process started. `None`: this node has
     /// just become the leader, so the next reports are only the baseline.
@@ -150,14 +137,13 @@ mod tests {
     };
 
     use super::*;
-    use crate::monitor::tests::{callers_at, render_series};
+    use crate::monitor::tests::callers_at;
 
     #[test]
     fn the_peak_is_that_of_the_recorder_in_this_term_and_at_most_the_units_in_force() {
         let mut ledger = cluster_ledger(&["east"]);
         let set = production_set("main", "2026-01-01", "2026-12-31", 100);
         apply(&mut ledger, &install_command(1, vec![set]));
-        let pools = PoolsSnapshot::from_ledger(&ledger);
         let pool = *ledger.pools().keys().next().unwrap();
         let mut totals = ClusterTotals::new(1_000);
         for (as_of_s, recorded, expected) in
@@ -165,8 +151,11 @@ mod tests {
         {
             let callers = callers_at(as_of_s);
             let recorded = BTreeMap::from([(pool, recorded)]);
+            totals.record_peaks(Moment(0), &ledger, &callers, &recorded);
+            let mut page = PoolPage::new(&ledger);
+            totals.publish_peaks(&mut page);
             let series =
-                render_series(|| totals.publish_peaks(Moment(0), &pools, &callers, &recorded));
+                Vec::from_iter(page.text.lines().filter(|line| line.starts_with("leasehold_")));
             let expected = expected.map(|peak| {
                 format!("leasehold_cluster_pool_peak_units{{set=\"main\",feature=\"cpa\"}} {peak}")
             });

@@ -100,14 +100,6 @@ fn callers() {
 
 fn cluster() {
     describe_gauge!(
-        "leasehold_cluster_pool_units",
-        "Units of each pool in the whole cluster, by state. Only the leader has this metric."
-    );
-    describe_gauge!(
-        "leasehold_cluster_pool_peak_units",
-        "The most units in use in the cluster at one time in the last minute. Only at the leader."
-    );
-    describe_gauge!(
         "leasehold_cluster_checkouts_running",
         "Checkouts that run in the whole cluster. Only the leader has this metric."
     );
@@ -238,16 +230,6 @@ fn leases_and_pools() {
     describe_gauge!(
         "leasehold_member_certificate_warn_from_seconds",
         "Unix time from which one of a node's certificates is close to its expiry."
-    );
-    describe_gauge!("leasehold_pool_units", "Units of each pool, by state.");
-    describe_gauge!(
-        "leasehold_node_pool_units",
-        "Units of each pool at this node: in use, held back for safety, or free."
-    );
-    describe_gauge!(
-        "leasehold_node_pool_peak_units",
-        "The most units in use at this node at one time in the last minute. A sum over nodes \
-         exceeds the cluster's peak."
     );
     describe_gauge!("leasehold_feature_waiting_units", "Units that this node's queue waits for.");
     describe_gauge!("leasehold_entitlement_serial", "The serial of the entitlement in force.");

@@ -1,6 +1,6 @@
-//! The monitor: a polling loop that turns the state of the other actors into readiness checks,
-//! Prometheus metrics and log lines, once a second. It decides nothing, and is restarted if it
-//! fails.
+//! The monitor: a polling loop that turns the state of the other actors into readiness checks and
+//! log lines once a second, and into Prometheus metrics at each scrape. It decides nothing, and is
+//! restarted if it fails.
 //!
 //! It reads Raft's status, the ledger, the status of the grantor (the actor that grants units on
 //! this node), and the reports that all nodes send to the leader.
@@ -13,39 +13,34 @@ mod describe;
 mod disk;
 mod leader;
 mod oldest_checkouts;
+mod pools;
 mod publish;
+mod scrape;
 mod shortfalls;
 mod tenants;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
-use callers::{CallerSnapshot, CallerTotals};
-use cluster::ClusterTotals;
 use leader::LeaderTracker;
 use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_clock::Clock;
-use leasehold_consensus::{Consensus, ConsensusStatus};
+use leasehold_consensus::Consensus;
 use leasehold_grantor::GrantorStatus;
 use leasehold_ledger::Divergence;
 use leasehold_ledger::id::NodeId;
 use leasehold_ledger::id::ShortText;
 use leasehold_ledger::time::Moment;
-use leasehold_node::actors::history::cluster_time_s;
 use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::actors::now;
 use leasehold_node::certificates::Certificates;
-use leasehold_node::peers::NodeReports;
 use leasehold_transport::RecentRejections;
-use oldest_checkouts::OldestCheckouts;
-use publish::{PoolPeaks, PoolsSnapshot};
-use shortfalls::ShortfallCache;
+use scrape::StateMetrics;
 use tokio::sync::watch;
 
 use crate::http::{Readiness, Telemetry};
-use crate::service::clocks::wrong_clocks;
-use crate::service::tenants::snapshot::TenantsSnapshot;
 
 pub use checks::{LICENSING_SERVICE, READINESS_CHECKS, follow_readiness, publish_not_serving};
 pub use dependencies::DependencyMonitor;
@@ -65,48 +60,6 @@ pub struct Monitor {
     pub rejected_engines: RecentRejections,
     pub data_dir: PathBuf,
     pub disk_space: leasehold_host::DependencyHealth,
-}
-
-/// What the metrics carry from one tick to the next.
-#[derive(Default)]
-struct MetricsState {
-    reports: NodeReportsCache,
-    peaks: PoolPeaks,
-    /// `None` unless this node leads. The totals start again each time it becomes the leader.
-    cluster_totals: Option<ClusterTotals>,
-    caller_totals: CallerTotals,
-    oldest_checkouts: OldestCheckouts,
-    shortfalls: ShortfallCache,
-    ledger_check: LedgerCheck,
-}
-
-/// Checks the invariants of the whole ledger. No log entry can be applied during a check, so checks
-/// are rare.
-struct LedgerCheck {
-    due: Instant,
-    has_failed: bool,
-}
-
-impl Default for LedgerCheck {
-    fn default() -> Self {
-        Self { due: Instant::now(), has_failed: false }
-    }
-}
-
-impl LedgerCheck {
-    /// Runs a check if it is due. The next check is due after a hundred times as long as this one
-    /// took. So checks take about 1 % of the time, whatever the ledger's size.
-    fn run_when_due(&mut self, consensus: &Consensus) {
-        if Instant::now() < self.due {
-            return;
-        }
-        let took = consensus.read(|replica| {
-            let began = Instant::now();
-            self.has_failed = replica.ledger.check_invariants().is_err();
-            began.elapsed()
-        });
-        self.due = Instant::now() + 100 * took;
-    }
 }
 
 /// Wakes the monitor when the ledger's *catalog* changes: its license sets, their features, and its
@@ -156,7 +109,8 @@ impl Monitor {
         let mut logged_divergences = BTreeMap::new();
         let mut was_isolated = false;
         let mut activated_sets = BTreeSet::new();
-        let mut metrics = MetricsState::default();
+        let metrics = Arc::new(StateMetrics::new(self.context.clone()));
+        self.telemetry.read_state_from(&metrics);
         loop {
             tokio::select! {
                 biased;
@@ -165,10 +119,14 @@ impl Monitor {
                 () = catalogs.changed() => {}
             }
             let leader = self.find_leader().await;
-            let raft_status = self.context.consensus.status();
             let is_disk_stalled = self.context.consensus.is_disk_stalled();
             let time = now(&self.clock).steady;
-            leader_tracker.record(time, leader, raft_status.term, is_disk_stalled);
+            leader_tracker.record(
+                time,
+                leader,
+                self.context.consensus.status().term,
+                is_disk_stalled,
+            );
             self.dependencies.network.set_failure(leader_tracker.network_failure());
             let grantor = self.context.grantor.subscribe_status().borrow().clone();
             self.update_observations();
@@ -181,70 +139,9 @@ impl Monitor {
             self.log_divergences(&mut logged_divergences);
             self.dependencies.probe(&self.context.consensus).await;
             self.dependencies.publish();
-            self.publish_metrics(&mut metrics, &raft_status, leader, &grantor).await;
+            metrics.observe(leader, &grantor).await;
             disk.publish_when_due();
         }
-    }
-
-    async fn publish_metrics(
-        &self,
-        state: &mut MetricsState,
-        raft_status: &ConsensusStatus,
-        leader: Option<NodeId>,
-        grantor: &GrantorStatus,
-    ) {
-        let context = &self.context;
-        state.ledger_check.run_when_due(&context.consensus);
-        state.oldest_checkouts.refresh(context).await;
-        let is_leader = leader == Some(context.node);
-        let time = now(&self.clock);
-        state.reports.refresh(context, is_leader, time.steady).await;
-        let unix_s = cluster_time_s(context);
-        let totals = state.cluster_totals.take();
-        state.cluster_totals =
-            is_leader.then(|| totals.unwrap_or_else(|| ClusterTotals::new(unix_s)));
-        let health = context.history.caller_health();
-        let (pools, callers) = context.consensus.read(|replica| {
-            let ledger = &replica.ledger;
-            (PoolsSnapshot::from_ledger(ledger), CallerSnapshot::new(ledger, health, unix_s))
-        });
-        let tenants = if is_leader { Some(TenantsSnapshot::gather(context).await) } else { None };
-        self.telemetry.publish_at_scrapes(move || {
-            if let Some(snapshot) = &tenants {
-                describe::all();
-                tenants::publish(snapshot, unix_s);
-            }
-        });
-        self.telemetry.publish_state(|| {
-            // Each tick has a fresh registry, which needs the help texts again.
-            describe::all();
-            let now = time.steady;
-            publish::raft(raft_status, context.node, leader);
-            publish::grantor(grantor, now);
-            publish::client_certificates(context.observations.access().certificates);
-            pools.publish(&grantor.report, &mut state.peaks, now);
-            callers.publish(&mut state.caller_totals);
-            state.oldest_checkouts.publish(now);
-            if let Some(totals) = &mut state.cluster_totals {
-                totals.publish_peaks(now, &pools, &callers, &context.history.pool_peaks());
-            }
-            context.consensus.read(|replica| {
-                let ledger = &replica.ledger;
-                publish::node_info(context.node, context.purpose, ledger);
-                publish::nodes(replica, now);
-                publish::ledger(ledger, state.ledger_check.has_failed, time.wall_ms);
-                publish::isolation(ledger, context.node, grantor, now);
-                state.shortfalls.publish(ledger, grantor.local_decisions.today);
-                publish::divergences(&replica.divergence_detector);
-                let Some((received_at, reports)) = state.reports.get(now) else { return };
-                publish::sites(ledger, raft_status, reports);
-                publish::certificates(ledger, reports);
-                publish::clocks(&wrong_clocks(replica, received_at, reports));
-                if let Some(totals) = &mut state.cluster_totals {
-                    totals.publish(ledger, &pools, reports);
-                }
-            });
-        });
     }
 
     /// The leader, if it has a quorum. A recent commit proves that, and spares a request to it.
@@ -321,46 +218,13 @@ impl Monitor {
     }
 }
 
-/// How often a follower polls the leader for the nodes' reports. These can be large, because they
-/// list every feature of every license set.
-const REPORTS_POLL_INTERVAL_MS: u64 = 10_000;
-/// Cached reports are used for this long if polling fails. Otherwise metrics would disappear during
-/// an election, and their alerts would resolve and then fire again.
-const MAX_REPORTS_AGE_MS: u64 = 60_000;
-
-/// The newest reports of all nodes, and when this node received them.
-#[derive(Default)]
-struct NodeReportsCache {
-    polled_at: Option<Moment>,
-    newest: Option<(Moment, NodeReports)>,
-}
-
-impl NodeReportsCache {
-    /// Gets the newest reports: at the leader each time, at other nodes every few seconds.
-    async fn refresh(&mut self, context: &NodeContext, is_leader: bool, now: Moment) {
-        if !is_leader && self.polled_at.is_some_and(|at| now.since(at) < REPORTS_POLL_INTERVAL_MS) {
-            return;
-        }
-        self.polled_at = Some(now);
-        if let Some(reports) = context.node_reports().await {
-            self.newest = Some((now, reports));
-        }
-    }
-
-    /// When the reports were received, and the reports. `None` if they are too old.
-    fn get(&self, now: Moment) -> Option<(Moment, &NodeReports)> {
-        let (at, reports) = self.newest.as_ref()?;
-        (now.since(*at) < MAX_REPORTS_AGE_MS).then_some((*at, reports))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use leasehold_history::CallerHealth;
     use leasehold_ledger::Ledger;
     use metrics_exporter_prometheus::PrometheusBuilder;
 
-    use super::CallerSnapshot;
+    use super::callers::CallerSnapshot;
 
     /// The sorted lines with a value that `publish` adds to the page of metrics.
     pub(super) fn render_series(publish: impl FnOnce()) -> Vec<String> {

@@ -1,8 +1,8 @@
 //! A Prometheus gauge for the oldest checkout of each feature at this node, which names the engine.
 //! An engine that hangs, or forgets a check-in, renews its checkouts forever.
 //!
-//! A background task scans the grantor's checkout table page by page. The monitor publishes the last
-//! result on each tick, and never waits for a scan.
+//! A background task scans the grantor's checkout table page by page. A scrape starts it, and publishes
+//! the result before it if it takes long.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -22,6 +22,7 @@ use super::publish::{ms_to_seconds, text_label};
 const MIN_SCAN_PAUSE: Duration = Duration::from_secs(10);
 /// A scan that took seconds has mostly waited, for example in a paused process.
 const MAX_SCAN_PAUSE: Duration = Duration::from_secs(300);
+const SCAN_WAIT: Duration = Duration::from_millis(100);
 /// Each address makes new series, and short-lived engines have ever new addresses. So only this many get a
 /// label of their own. Further ones get it for a checkout that is old enough to be a leak.
 const MAX_ADDRESSES: usize = 8;
@@ -64,20 +65,23 @@ impl Default for OldestCheckouts {
 }
 
 impl OldestCheckouts {
-    /// Takes the result of a finished scan, and starts the next when it is due: after a hundred times
-    /// as long as the last one took. So scans take at most about 1 % of the grantor's time.
+    /// Starts a scan when it is due: after a hundred times as long as the last one took. So scans take
+    /// at most about 1 % of the grantor's time.
     pub(super) async fn refresh(&mut self, context: &NodeContext) {
-        if let Some(finished) = self.scan.take_if(|task| task.is_finished()) {
-            let (result, took) = finished.await.unwrap_or_default();
-            self.set_result(result.unwrap_or_default());
-            self.due = Instant::now() + (100 * took).clamp(MIN_SCAN_PAUSE, MAX_SCAN_PAUSE);
-        }
         if self.scan.is_none() && self.due <= Instant::now() {
             let context = context.clone();
             self.scan = Some(tokio::spawn(async move {
                 let began = Instant::now();
                 (scan(&context).await, began.elapsed())
             }));
+        }
+        if let Some(scan) = &mut self.scan
+            && let Ok(finished) = tokio::time::timeout(SCAN_WAIT, scan).await
+        {
+            let (result, took) = finished.unwrap_or_default();
+            self.scan = None;
+            self.set_result(result.unwrap_or_default());
+            self.due = Instant::now() + (100 * took).clamp(MIN_SCAN_PAUSE, MAX_SCAN_PAUSE);
         }
     }
 

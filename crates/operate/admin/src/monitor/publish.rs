@@ -1,22 +1,21 @@
 //! Sets the Prometheus gauges and counters that describe the node's current state.
 //!
-//! The monitor calls these functions once a second, with a fresh registry, so counters are set to
+//! Each scrape calls these functions with a fresh registry, so counters are set to
 //! absolute values. The inputs are Raft's status, the status of the grantor (the actor that grants
 //! license units on this node), the ledger, and the nodes' reports to the leader. A *pool* is one
 //! feature of one license set. The help texts are in `describe`.
+
+use std::collections::BTreeSet;
 
 use leasehold_analysis::{loss, served_elsewhere};
 use leasehold_consensus::ConsensusStatus;
 use leasehold_grantor::{FeatureCounters, GrantorCounters, GrantorStatus};
 use leasehold_leader::clocks::WrongClock;
 use leasehold_ledger::cloud::{ContactAge, ContactState};
-use leasehold_ledger::id::{NodeId, PoolId, SiteName};
+use leasehold_ledger::id::{FeatureId, NodeId, SiteName};
 use leasehold_ledger::time::Moment;
-use leasehold_ledger::usage::peaks::PeakTracker;
-use leasehold_ledger::{
-    DivergenceDetector, ExpiryKind, LeaseRecord, Ledger, PoolSpec, PoolTotals, Replica, SetState,
-};
-use leasehold_messages::{DenialKind, GrantorReport, PoolUse};
+use leasehold_ledger::{DivergenceDetector, ExpiryKind, LeaseRecord, Ledger, Replica, SetState};
+use leasehold_messages::{DenialKind, GrantorReport};
 use leasehold_node::peers::NodeReports;
 use leasehold_node::purpose::Purpose;
 use leasehold_transport::unix_now_s;
@@ -110,92 +109,17 @@ fn engines(counters: &GrantorCounters) {
     }
 }
 
-/// A copy of the cluster's pools. Building the metrics of a thousand pools takes milliseconds, so
-/// they are built from this copy, without holding the ledger's lock.
-pub(super) struct PoolsSnapshot(Vec<(PoolId, PoolSpec, PoolTotals)>);
-
-impl PoolsSnapshot {
-    pub(super) fn from_ledger(ledger: &Ledger) -> Self {
-        let totals = ledger.all_pool_totals();
-        let total = |id| totals.get(id).copied().unwrap_or_default();
-        let pools = ledger.pools().iter();
-        Self(pools.map(|(id, pool)| (*id, pool.spec.clone(), total(id))).collect())
-    }
-
-    pub(super) fn iter(&self) -> impl Iterator<Item = &(PoolId, PoolSpec, PoolTotals)> {
-        self.0.iter()
-    }
-
-    /// Publishes the cluster's pools, and what this node uses of each. The sum over all nodes is
-    /// the cluster's use.
-    pub(super) fn publish(&self, report: &GrantorReport, peaks: &mut PoolPeaks, now: Moment) {
-        for (id, spec, total) in &self.0 {
-            for (state, units) in Self::units_by_state(total) {
-                gauge!("leasehold_pool_units", &Self::labels(spec, state)).set(units);
-            }
-            let PoolUse { in_use, free } = report.pool_use(*id);
-            let held_back = report.held_back.get(id).copied().unwrap_or(0);
-            for (state, units) in [("in_use", in_use), ("held_back", held_back), ("free", free)] {
-                let labels = Self::labels(spec, state);
-                gauge!("leasehold_node_pool_units", &labels).set(to_gauge(units));
-            }
-            let waiting = report.waiting.get(&spec.feature).copied().unwrap_or(0);
-            gauge!("leasehold_feature_waiting_units", "feature" => spec.feature.to_string())
-                .set(to_gauge(waiting));
-        }
-        for (labels, peak) in peaks.update(now, self, |pool| report.peak(pool)) {
-            gauge!("leasehold_node_pool_peak_units", &labels).set(peak);
-        }
-    }
-
-    /// A pool's units by their `state` label: `entitled` in total, in the `reserve` (allocated to
-    /// no node), `lent` (allocated to nodes), and `frozen` (held back after a node's lease has
-    /// ended).
-    pub(super) fn units_by_state(total: &PoolTotals) -> [(&'static str, f64); 4] {
-        let PoolTotals { entitled, reserve, live, frozen } = *total;
-        #[expect(clippy::cast_precision_loss, reason = "a gauge is a float; units are below 2^53")]
-        let reserve = reserve as f64;
-        let [entitled, live, frozen] = [entitled, live, frozen].map(|units| to_gauge(units.get()));
-        [("entitled", entitled), ("reserve", reserve), ("lent", live), ("frozen", frozen)]
-    }
-
-    pub(super) fn labels(spec: &PoolSpec, state: &str) -> [(&'static str, String); 3] {
-        let set = spec.set.to_string();
-        let feature = spec.feature.to_string();
-        [("set", set), ("feature", feature), ("state", state.to_owned())]
+/// Publishes how many units of each feature this node's queue waits for.
+pub(super) fn waiting_units(ledger: &Ledger, report: &GrantorReport) {
+    for feature in features(ledger) {
+        let waiting = report.waiting.get(feature).copied().unwrap_or(0);
+        gauge!("leasehold_feature_waiting_units", "feature" => feature.to_string())
+            .set(to_gauge(waiting));
     }
 }
 
-/// A peak stays visible for at least this long. Prometheus scrapes more often, so it sees every
-/// peak that occurs between two scrapes.
-const PEAKS_WINDOW_MS: u64 = 60_000;
-
-/// The peak concurrent use of each pool, over a sliding window of one minute.
-pub(super) struct PoolPeaks(PeakTracker);
-
-impl Default for PoolPeaks {
-    fn default() -> Self {
-        Self(PeakTracker::new(PEAKS_WINDOW_MS))
-    }
-}
-
-impl PoolPeaks {
-    /// Records the current peaks. Returns the labels and the windowed peak of each pool.
-    pub(super) fn update(
-        &mut self,
-        now: Moment,
-        pools: &PoolsSnapshot,
-        current_peak: impl Fn(PoolId) -> u64,
-    ) -> Vec<([(&'static str, String); 2], f64)> {
-        pools.iter().for_each(|(id, ..)| self.0.record(now, *id, current_peak(*id)));
-        let peaks = self.0.by_pool();
-        let labeled = pools.iter().map(|(id, spec, _)| {
-            // A peak has no `state` label.
-            let [set, feature, _] = PoolsSnapshot::labels(spec, "");
-            ([set, feature], to_gauge(peaks.get(id).copied().unwrap_or(0)))
-        });
-        labeled.collect()
-    }
+pub(super) fn features(ledger: &Ledger) -> BTreeSet<&FeatureId> {
+    ledger.pools().values().map(|pool| &pool.spec.feature).collect()
 }
 
 /// Publishes the leases of all members, as this node has applied them. The label is `member`,

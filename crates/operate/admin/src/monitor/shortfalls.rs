@@ -1,6 +1,6 @@
 //! Prometheus metrics for *shortfalls*: license units that are missing, or soon will be, because
 //! the contract or the maintenance of a license set ends. There is no shortfall if another set
-//! replaces the units. The monitor publishes the metrics on each tick.
+//! replaces the units.
 //!
 //! When a contract ends, the set grants nothing. When maintenance ends, its units are missing only
 //! for programs that were built after that date.
@@ -13,8 +13,8 @@ use metrics::gauge;
 use super::publish::{ms_to_seconds, to_gauge};
 use crate::service::warnings::EXPIRY_WARNING_DAYS;
 
-/// Memoizes the shortfalls. Computing them for many license sets is slow, and holds the lock of the
-/// ledger. So they are recomputed only if the date or the catalog version has changed. That version
+/// Memoizes the shortfalls. Computing them for many license sets is slow.
+/// So they are recomputed only if the date or the catalog version has changed. That version
 /// rises with every change of the license sets.
 #[derive(Default)]
 pub(super) struct ShortfallCache {
@@ -36,13 +36,14 @@ impl ShortfallCache {
             self.shortfalls = shortfalls(&installed.entitlement.sets, today, EXPIRY_WARNING_DAYS);
             self.computed_for = cache_key;
         }
-        self.shortfalls.iter().for_each(publish_shortfall);
+        self.shortfalls.iter().for_each(|shortfall| publish_shortfall(ledger, shortfall));
     }
 }
 
-fn publish_shortfall(shortfall: &Shortfall) {
+fn publish_shortfall(ledger: &Ledger, shortfall: &Shortfall) {
     let Shortfall { term, last_day, missing, .. } = shortfall;
     let Some(from) = last_day.add_days(1) else { return };
+    let begins_ms = ledger.shortfall_begins_ms(shortfall);
     // `kind` is production or backup, `before` is the number of units on `last_day`, and `term`
     // says whether the contract or the maintenance ends.
     for ((kind, feature), (missing, before)) in missing {
@@ -52,7 +53,7 @@ fn publish_shortfall(shortfall: &Shortfall) {
             ("term", term.as_str().to_owned()),
             ("from", from.to_string()),
         ];
-        gauge!("leasehold_shortfall_begins_seconds", &labels).set(ms_to_seconds(from.start_ms()));
+        gauge!("leasehold_shortfall_begins_seconds", &labels).set(ms_to_seconds(begins_ms));
         for (state, units) in [("missing", missing), ("before", before)] {
             let labels = [&labels[..], &[("state", state.to_owned())]].concat();
             gauge!("leasehold_shortfall_units", &labels).set(to_gauge(*units));
@@ -75,10 +76,10 @@ mod tests {
         let new = |units| production_set("main-2027", "2027-01-01", "2027-12-31", units);
         let mut ledger = cluster_ledger(&["east"]);
         let mut cache = ShortfallCache::default();
-        for (serial, sets, missing) in [
-            (1, vec![old()], Some(200)),
-            (2, vec![old(), new(150)], Some(50)),
-            (3, vec![old(), new(200)], None),
+        for (serial, sets, missing, begins_s) in [
+            (1, vec![old()], Some(200), 1_798_804_800),
+            (2, vec![old(), new(150)], Some(50), 1_798_761_600),
+            (3, vec![old(), new(200)], None, 0),
         ] {
             apply(&mut ledger, &install_command(serial, sets));
             let recorder = PrometheusBuilder::new().build_recorder();
@@ -88,7 +89,7 @@ mod tests {
                 "kind=\"production\",feature=\"cpa\",term=\"contract\",from=\"2027-01-01\"";
             let expected = missing.map(|missing| {
                 [
-                    format!("leasehold_shortfall_begins_seconds{{{labels}}} 1798761600"),
+                    format!("leasehold_shortfall_begins_seconds{{{labels}}} {begins_s}"),
                     format!("leasehold_shortfall_units{{{labels},state=\"missing\"}} {missing}"),
                     format!("leasehold_shortfall_units{{{labels},state=\"before\"}} 200"),
                 ]

@@ -1,6 +1,5 @@
-//! Prometheus metrics of tenants, which only the leader publishes. There may be tens of thousands of
-//! series, so the monitor only takes a snapshot on each tick, and a scrape builds them from the last
-//! one. They vanish when the node stops leading or a tenant is removed.
+//! Prometheus metrics of tenants, which only the leader publishes.
+//! They vanish when the node stops leading or a tenant is removed.
 
 use leasehold_ledger::id::TenantId;
 use leasehold_ledger::policy::{PolicyRule, Tenant};

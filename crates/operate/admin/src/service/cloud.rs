@@ -147,7 +147,7 @@ impl Cloud for CloudService {
         &self,
         _request: Request<v1::SampleReportRequest>,
     ) -> Result<Response<v1::SampleReportResponse>, Status> {
-        let (report, is_in_flight) = self.context.consensus.read(|replica| {
+        let (report, is_in_flight) = self.context.consensus.read_copy(|replica| {
             let ledger = &replica.ledger;
             match ledger.cloud().pending_report() {
                 Some(pending) => (pending.body.clone(), true),
@@ -181,7 +181,7 @@ impl Cloud for CloudService {
             }));
         }
         // If no report is pending, commit the content of the next one first.
-        let prepare_report = consensus.read(|replica| {
+        let prepare_report = consensus.read_copy(|replica| {
             let cloud = replica.ledger.cloud();
             cloud.pending_report().is_none().then(|| replica.ledger.next_report_command(seed))
         });

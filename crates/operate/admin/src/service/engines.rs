@@ -98,7 +98,7 @@ impl Engines for EnginesService {
         let request = request.into_inner();
         let responses = self.context.survey(|node| self.context.dry_run_at(node, &request)).await;
         let sources = StatusSources::gather(&self.context, &self.context.clock).await;
-        let merged = self.context.consensus.read(|replica| {
+        let merged = self.context.consensus.read_copy(|replica| {
             let pools = sources.pool_statuses(&replica.ledger);
             let live = sources.live_reports(&replica.ledger);
             let mut merged = dry_run::merge_responses(

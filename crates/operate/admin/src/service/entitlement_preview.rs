@@ -26,7 +26,7 @@ pub(crate) fn build_preview(before: &Ledger, after: &Ledger) -> v1::PreviewEntit
     let mut warnings = Vec::new();
     if let Some(today) = after.today() {
         warnings.extend(reduction_warnings(old, new, today));
-        warnings.extend(missing_units(new, today));
+        warnings.extend(missing_units(after, today));
         warnings.extend(unplaced_successors(after, today));
     }
     warnings.extend(dropped_placement_warnings(before, new));

@@ -49,7 +49,7 @@ impl Failover for FailoverService {
         _request: Request<v1::ShowFailoverRequest>,
     ) -> Result<Response<v1::ShowFailoverResponse>, Status> {
         let now = Moment(self.clock.now());
-        let mut response = self.context.consensus.read(|replica| build_response(replica, now));
+        let mut response = self.context.consensus.read_copy(|replica| build_response(replica, now));
         self.add_local_activations(&mut response.sets);
         Ok(Response::new(response))
     }
@@ -202,7 +202,7 @@ impl FailoverService {
         })?;
         stopping.extend(self.membership.is_stopping().then_some(self.context.node));
         let voters = voters.after_failure(|node| stopping.contains(&node));
-        self.context.consensus.read(|Replica { ledger, .. }| {
+        self.context.consensus.read_copy(|Replica { ledger, .. }| {
             require_known(ledger, lost)?;
             stopping.retain(|node| !lost.contains(ledger, *node));
             // Without these reports, the answer is not complete until the nodes' leases have ended.

@@ -70,7 +70,7 @@ fn quorum_text(voters: &VoterHealth, has_autonomy: bool) -> Option<String> {
     let down: Vec<String> = down.collect();
     let advice = match &down[..] {
         [] if has_autonomy => return None,
-        [] => "Add a third node".to_owned(),
+        [] => "Add a third node, at a third place if you have two sites".to_owned(),
         [node] => format!("Repair or replace node {node}"),
         nodes => format!("Repair or replace nodes {}", nodes.join(", ")),
     };
@@ -124,7 +124,7 @@ mod tests {
     fn the_status_warns_if_one_more_failure_would_stop_the_cluster() {
         let cases: [(&[LeaseState], &[u64], &str); 9] = [
             (&[Live], &[], ""),
-            (&[Live, Live], &[], "Add a third node"),
+            (&[Live, Live], &[], "Add a third node, at a third place if you have two sites"),
             (&[Live, Live, Live], &[], ""),
             (&[Live, Live, Ended], &[], "a quorum needs 2. Repair or replace node 3"),
             (&[Live, Live, Fenced], &[], "Repair or replace node 3"),

@@ -101,7 +101,7 @@ impl<'a> IsolatedNode<'a> {
             }
             if self.grantor.autonomous_sets.contains(set) && pool.entitled > 0 {
                 pool.withheld_reason = 0;
-            } else if self.ledger.sets().get(set).is_some_and(|set| self.has_contract_ended(set)) {
+            } else if self.has_contract_ended(set) {
                 pool.withheld_reason = v1::Reason::ContractEnded as u32;
             }
         }
@@ -154,16 +154,21 @@ impl<'a> IsolatedNode<'a> {
         self.grantor.local_decisions.has_contact_lapsed || self.ledger.has_contact_lapsed()
     }
 
-    fn has_contract_ended(&self, set: &SetRecord) -> bool {
-        self.grantor.local_decisions.today.is_some_and(|today| today > set.contract_end)
+    fn has_contract_ended(&self, name: &SetName) -> bool {
+        let Some(today) = self.grantor.local_decisions.today else { return false };
+        let sets = self.ledger.entitled_sets();
+        sets.iter().any(|set| {
+            set.name == *name
+                && today.is_after(set.contract_end, self.ledger.ends_at_noon(set, sets))
+        })
     }
 
     fn own_running_sets(&self) -> impl Iterator<Item = (&SetName, &SetRecord)> {
-        self.ledger.sets().iter().filter(|(_, set)| {
+        self.ledger.sets().iter().filter(|(name, set)| {
             set.autonomy_ms > 0
                 && set.home.as_ref() == self.ledger.site_of(self.node)
                 && set.contract == ContractPhase::Running
-                && !self.has_contract_ended(set)
+                && !self.has_contract_ended(name)
         })
     }
 
@@ -243,7 +248,10 @@ mod tests {
         (grantor.local_decisions.has_contact_lapsed, grantor.running) = (true, 1);
         check(&grantor, "vendor", false);
         (grantor.local_decisions.has_contact_lapsed, grantor.running) = (false, 0);
-        grantor.local_decisions.today = "2027-01-01".parse().ok();
+        grantor.local_decisions.today = Some(leasehold_ledger::ContractDay {
+            date: "2027-01-01".parse().unwrap(),
+            is_past_noon: true,
+        });
         grantor.autonomous_sets.clear();
         check(&grantor, "contract", true);
     }

@@ -176,7 +176,7 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::ListSetsResponse>, Status> {
         let today = self.context.calendar.today();
         let mut list =
-            self.context.consensus.read(|replica| sets::list_sets(&replica.ledger, today));
+            self.context.consensus.read_copy(|replica| sets::list_sets(&replica.ledger, today));
         isolation::mark_activated(
             &mut list.sets,
             &self.context.grantor.subscribe_status().borrow(),
@@ -224,7 +224,7 @@ impl Admin for AdminService {
         &self,
         _request: Request<v1::ShowEntitlementRequest>,
     ) -> Result<Response<v1::ShowEntitlementResponse>, Status> {
-        let response = self.context.consensus.read(|replica| {
+        let response = self.context.consensus.read_copy(|replica| {
             let ledger = &replica.ledger;
             let installed = ledger.installed_entitlement()?;
             let entitlement = &installed.entitlement;

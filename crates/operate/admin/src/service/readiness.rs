@@ -22,6 +22,7 @@ pub(super) fn warnings(
     ledger: &Ledger,
     raft: &ConsensusStatus,
     reports: &ReportsByNode<'_>,
+    has_leader: bool,
 ) -> Vec<Warning> {
     if !ledger.has_unlimited_autonomy() {
         return Vec::new();
@@ -37,7 +38,7 @@ pub(super) fn warnings(
         Warning::new(WarningKind::SiteServedElsewhere, text).about_site(site)
     }));
     // During an outage, other warnings say what matters.
-    if ledger.sites().all(|(_, site)| site.outage.is_none()) {
+    if has_leader && ledger.sites().all(|(_, site)| site.outage.is_none()) {
         let uncovered = loss::unreplaced_units_by_site(ledger, &voters, reports).into_iter();
         warnings.extend(uncovered.filter(|(.., units)| *units > 0).map(|(site, feature, units)| {
             let text = format!(

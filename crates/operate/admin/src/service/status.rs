@@ -175,7 +175,7 @@ pub(crate) fn build_status(
     request: v1::StatusRequest,
 ) -> v1::StatusResponse {
     let membership_state = consensus.membership_state();
-    let mut status = consensus.read(|replica| {
+    let mut status = consensus.read_copy(|replica| {
         let mut status =
             status_from_replica(replica, membership_state, sources, certificates, request);
         add_autonomy(&replica.ledger, sources, &mut status);
@@ -297,7 +297,7 @@ fn collect_warnings(
         .chain(rehearsal)
         .chain(warnings::unbilled_work(ledger))
         .chain(member_warnings::collect(ledger, &sources.raft))
-        .chain(readiness::warnings(ledger, &sources.raft, &live.reports))
+        .chain(readiness::warnings(ledger, &sources.raft, &live.reports, sources.leader.is_some()))
         .chain(
             recovery::old_backup_warning(ledger).filter(|_| sources.purpose == Purpose::Production),
         )
@@ -348,7 +348,7 @@ impl<'a> LiveReports<'a> {
         live
     }
 
-    fn pool_use(&self, ledger: &Ledger) -> PoolUseSums {
+    pub(crate) fn pool_use(&self, ledger: &Ledger) -> PoolUseSums {
         PoolUseSums::new(ledger, self.reports.iter().map(|(node, report)| (*node, *report)))
     }
 }
@@ -391,6 +391,7 @@ fn node_status(
         address.map(ToString::to_string).unwrap_or_default()
     };
     v1::NodeStatus {
+        is_witness: node.is_witness(),
         software_version: announced
             .map(|announcement| announcement.build.to_string())
             .unwrap_or_default(),

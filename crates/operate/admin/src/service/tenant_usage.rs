@@ -105,7 +105,8 @@ impl TenantUsageService {
             }
         }
         if only_tenant.is_none() && !request.by_tenant {
-            response.sets = self.context.consensus.read(|replica| by_set(&replica.ledger, &range));
+            response.sets =
+                self.context.consensus.read_copy(|replica| by_set(&replica.ledger, &range));
         }
         Ok(response)
     }

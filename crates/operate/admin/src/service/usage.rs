@@ -53,7 +53,7 @@ impl Usage for UsageService {
         }
         // Read the totals after the journals. A segment that was aggregated in between is then in
         // both, and `unaggregated_usage` skips it. In the opposite order, it would be in neither.
-        let (series, rows) = self.context.consensus.read(|replica| {
+        let (series, rows) = self.context.consensus.read_copy(|replica| {
             let usage = replica.ledger.usage();
             let pending_vendor_report =
                 replica.ledger.cloud().pending_report().and_then(|pending| pending.parse());
@@ -68,7 +68,7 @@ impl Usage for UsageService {
             });
             (usage.totals.series.0, rows.collect())
         });
-        let burst_use = self.context.consensus.read(|replica| burst_months(&replica.ledger));
+        let burst_use = self.context.consensus.read_copy(|replica| burst_months(&replica.ledger));
         Ok(Response::new(v1::UsageTotalsResponse { series, rows, silent_nodes, burst_use }))
     }
 
@@ -80,7 +80,7 @@ impl Usage for UsageService {
         let range = DayRange::parse(from, to)?;
         // The vendor bills all series, so the days from before a restore count, too.
         let mut sums: BTreeMap<Option<Date>, UsageCounts> = BTreeMap::new();
-        self.context.consensus.read(|replica| {
+        self.context.consensus.read_copy(|replica| {
             let days = replica.ledger.usage().all_totals().flat_map(|totals| totals.days.iter());
             for (day, record) in days.filter(|(day, _)| range.contains(*day)) {
                 sums.entry(day).or_default().add_all(&record.counted);
@@ -95,7 +95,7 @@ impl Usage for UsageService {
             })
         });
         let days = rows.collect();
-        let burst_use = self.context.consensus.read(|replica| {
+        let burst_use = self.context.consensus.read_copy(|replica| {
             let days = replica
                 .ledger
                 .burst_days()

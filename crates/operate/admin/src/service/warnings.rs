@@ -27,7 +27,7 @@ use leasehold_node::dependencies::{self, DependencyFailures};
 use leasehold_node::peers::NodeReports;
 use leasehold_transport::unix_now_s;
 use leasehold_types::certificate::CertificateExpiry;
-use leasehold_types::entitlement::{Date, LicenseSet, SetKind};
+use leasehold_types::entitlement::{Date, SetKind};
 use leasehold_wire::v1::{self, WarningKind, WarningSeverity};
 
 /// A sentence for the operator, and what programs such as the dashboard need to know about it.
@@ -108,10 +108,12 @@ pub(crate) fn collect(
     calendar: &Calendar,
 ) -> Vec<Warning> {
     let mut warnings = Vec::new();
-    if let (Some(today), Some(installed)) = (ledger.today(), ledger.installed_entitlement()) {
-        let shortfalls = shortfalls(&installed.entitlement.sets, today, EXPIRY_WARNING_DAYS);
+    if let Some(today) = ledger.today() {
+        let shortfalls = shortfalls(ledger.entitled_sets(), today, EXPIRY_WARNING_DAYS);
         warnings.extend(
-            shortfalls.iter().map(|shortfall| shortfall_warning(shortfall, today, calendar)),
+            shortfalls
+                .iter()
+                .map(|shortfall| shortfall_warning(ledger, shortfall, today, calendar)),
         );
         let unplaced = unplaced_successors(ledger, today).into_iter();
         warnings.extend(unplaced.map(|text| Warning::new(WarningKind::SetNotPlaced, text)));
@@ -251,25 +253,36 @@ pub(crate) fn sites_served_elsewhere(
 
 /// Warnings about units that are missing because a contract or maintenance has ended, or ends soon.
 /// There is none if another set replaces the units.
-pub(crate) fn missing_units(sets: &[LicenseSet], today: Date) -> Vec<String> {
-    let shortfalls = shortfalls(sets, today, EXPIRY_WARNING_DAYS).into_iter();
-    shortfalls.map(|shortfall| describe_shortfall(&shortfall, today)).collect()
+pub(crate) fn missing_units(ledger: &Ledger, today: Date) -> Vec<String> {
+    let shortfalls = shortfalls(ledger.entitled_sets(), today, EXPIRY_WARNING_DAYS).into_iter();
+    shortfalls.map(|shortfall| describe_shortfall(ledger, &shortfall, today)).collect()
 }
 
-fn shortfall_warning(shortfall: &Shortfall, today: Date, calendar: &Calendar) -> Warning {
+fn shortfall_warning(
+    ledger: &Ledger,
+    shortfall: &Shortfall,
+    today: Date,
+    calendar: &Calendar,
+) -> Warning {
+    let mut text = describe_shortfall(ledger, shortfall, today);
     let kind = match shortfall.term {
-        ExpiryKind::Contract => WarningKind::Contract,
+        ExpiryKind::Contract => {
+            let end = calendar.describe_time(ledger.shortfall_begins_ms(shortfall));
+            text.extend(end.map(|end| format!(". Its last day ends at {end}")));
+            WarningKind::Contract
+        }
         ExpiryKind::Maintenance => WarningKind::Maintenance,
     };
-    let mut text = describe_shortfall(shortfall, today);
-    if kind == WarningKind::Contract {
-        text += ". Its last day ends at ";
-        text += calendar.describe_end_of(shortfall.last_day).as_deref().unwrap_or("midnight UTC");
-    }
-    Warning::new(kind, text).critical_if(shortfall.last_day < today)
+    Warning::new(kind, text).critical_if(has_begun(ledger, shortfall))
 }
 
-fn describe_shortfall(shortfall: &Shortfall, today: Date) -> String {
+fn has_begun(ledger: &Ledger, shortfall: &Shortfall) -> bool {
+    ledger
+        .contract_day()
+        .is_some_and(|today| today.start_ms() >= ledger.shortfall_begins_ms(shortfall))
+}
+
+fn describe_shortfall(ledger: &Ledger, shortfall: &Shortfall, today: Date) -> String {
     let Shortfall { term, last_day, sets, missing } = shortfall;
     let sets: Vec<&str> = sets.iter().map(SetName::as_str).collect();
     let sets = sets.join(", ");
@@ -284,17 +297,19 @@ fn describe_shortfall(shortfall: &Shortfall, today: Date) -> String {
         ExpiryKind::Contract => format!("{units} are missing"),
         ExpiryKind::Maintenance => format!("engines that were built later can't use {units}"),
     };
-    match last_day.days_since_epoch().checked_sub(today.days_since_epoch()) {
-        None => format!(
-            "ENDED: the {term_name} of set {sets} ended after {last_day}, and {effect}. Install the vendor's renewal"
-        ),
-        Some(days_left) => {
-            let days = if days_left == 1 { "day" } else { "days" };
-            format!(
-                "the {term_name} of set {sets} ends after {last_day}: {days_left} {days} left. From then on, {effect}"
-            )
+    let left = match today.days_until(*last_day) {
+        _ if has_begun(ledger, shortfall) => {
+            return format!(
+                "ENDED: the {term_name} of set {sets} ended after {last_day}, and {effect}. Install the vendor's renewal"
+            );
         }
-    }
+        ..=-1 => "less than 12 hours".to_owned(),
+        1 => "1 day".to_owned(),
+        days => format!("{days} days"),
+    };
+    format!(
+        "the {term_name} of set {sets} ends after {last_day}: {left} left. From then on, {effect}"
+    )
 }
 
 /// Warns if a set has a *placement* (the operators' setting for where it is granted), but its
@@ -451,11 +466,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_contract_is_critical_only_after_its_last_day() {
-        for (last_day, severity) in
-            [("2026-12-20", WarningSeverity::Warning), ("2026-12-19", WarningSeverity::Critical)]
-        {
+    fn a_contract_is_critical_only_when_its_last_day_is_over_everywhere() {
+        use leasehold_ledger::command::Command::{SetDay, SetMorning};
+        let day = "2026-12-20".parse().unwrap();
+        for (last_day, command, severity) in [
+            ("2026-12-20", SetDay { day }, WarningSeverity::Warning),
+            ("2026-12-19", SetMorning { day }, WarningSeverity::Warning),
+            ("2026-12-19", SetDay { day }, WarningSeverity::Critical),
+        ] {
             let mut ledger = cluster_ledger(&["east"]);
+            apply(&mut ledger, &command);
             let set = production_set("main", "2026-01-01", last_day, 5);
             apply(&mut ledger, &install_command(1, vec![set]));
             let Warning(first) =

@@ -212,8 +212,13 @@ fn small_backup_warning(scenario: LossScenario<'_>) -> Option<String> {
     (!lacking.is_empty() && !scenario.activated_sets().is_empty()).then(|| {
         let units = lacking.iter().map(|(feature, units)| format!("{units} of {feature}"));
         format!(
-            "The backup sets are not large enough: at full use, callers would lack {}.",
-            format_some(units)
+            "The backup sets are not large enough: at full use, callers would lack {}.{}",
+            format_some(units),
+            if scenario.keeps_quorum {
+                ""
+            } else {
+                " If you have just placed a set, ask again in some seconds."
+            }
         )
     })
 }

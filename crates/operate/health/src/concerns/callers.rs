@@ -132,7 +132,8 @@ pub fn harm_subject(overview: &ClusterOverview, group: &v1::HarmedCalls) -> Subj
         DenialCause::Unspecified
         | DenialCause::AllInUse
         | DenialCause::TooFew
-        | DenialCause::Cap => Subject::Other,
+        | DenialCause::Cap
+        | DenialCause::Overloaded => Subject::Other,
     }
 }
 

@@ -158,7 +158,7 @@ pub(super) async fn run(options: &WhoOptions, output: Output) -> Result<(), Fail
     };
     let mut holders = HoldersOutput::new(response, now);
     holders.tenants = holders.tenants.filter(|_| with_tenant_sums);
-    warn_of_silent_nodes(&holders.silent_nodes, "what they grant is");
+    warn_of_silent_nodes(&holders.silent_nodes, "their calls are");
     if holders.may_lack_calls {
         print_notice(Code::Incomplete, UNLISTED_CALLS_NOTE);
     }

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use leasehold_actor::{run_on_dedicated_pool, run_on_dedicated_thread};
+use leasehold_actor::{CancellationToken, run_on_dedicated_pool, run_on_dedicated_thread};
 use leasehold_admin::doctor::service::DoctorService;
 use leasehold_admin::doctor::{Doctor, DoctorSettings};
 use leasehold_admin::http::{self, HttpState};
@@ -179,7 +179,7 @@ impl Listeners {
             });
         }
         let Member { context, membership, .. } = member.clone();
-        stages.services.spawn("admin", |stop| async move {
+        let serve_operators = move |stop: CancellationToken| async move {
             context.learn_missed_revocations().await;
             let admin = AdminService {
                 clock,
@@ -200,7 +200,11 @@ impl Listeners {
                 }
                 None => grpc_server.await,
             }
-        });
+        };
+        // On the threads of Raft and the allocator, a long request would hold leases up.
+        stages
+            .services
+            .spawn("admin", |stop| run_on_dedicated_thread("admin", serve_operators(stop)));
     }
 
     fn dashboard_service(

@@ -48,8 +48,9 @@ impl StatedOrigin {
         match (directory.ignored_flag(), self) {
             (Some(flag), _) => tracing::warn!(
                 "this start ignores `{0}`, because an earlier start has applied it: remove it from the start \
-                 command",
-                flag.name()
+                 command. If it is true again, stop the node now, and delete the file `{1}` in its data directory",
+                flag.name(),
+                flag.marker_file()
             ),
             (None, Self::Moved) => tracing::warn!(
                 "`--moved`: the operator states that the data directory was moved here, that its \

@@ -87,7 +87,9 @@ impl CatalogCache {
     pub(crate) fn local_activation_delay(&self, pool: PoolId) -> Option<(&SetName, u64)> {
         let (name, set) = self.catalog.unlimited_sets.get_key_value(&self.spec(pool)?.set)?;
         let is_running = match self.set_of(pool)?.contract {
-            ContractPhase::NotStarted => self.local_decisions.today >= Some(set.starts),
+            ContractPhase::NotStarted => {
+                self.local_decisions.today.is_some_and(|today| today.date >= set.starts)
+            }
             ContractPhase::Running => true,
             ContractPhase::Ended => false,
         };

@@ -12,9 +12,9 @@ use leasehold_ledger::cloud::ContactCount;
 use leasehold_ledger::id::{Epoch, PoolId, SetName};
 use leasehold_ledger::time::{Moment, Now};
 use leasehold_ledger::{
-    AutonomyReport, AutonomyView, Catalog, LocalActivation, NodeView, SetRecord, SetState,
+    AutonomyReport, AutonomyView, Catalog, ContractDay, LocalActivation, NodeView, SetRecord,
+    SetState,
 };
-use leasehold_types::entitlement::Date;
 use serde::{Deserialize, Serialize};
 
 use crate::Grantor;
@@ -44,7 +44,7 @@ const MAX_SERVICE_SPANS: usize = 16;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalDecisions {
     pub activated: BTreeSet<SetName>,
-    pub today: Option<Date>,
+    pub today: Option<ContractDay>,
     pub has_contact_lapsed: bool,
     /// The other sites may be down, so this one ignores a drain.
     pub is_on_its_own: bool,
@@ -154,10 +154,10 @@ impl AutonomyState {
         }
     }
 
-    fn today(&self, now: Moment) -> Option<Date> {
+    fn today(&self, now: Moment) -> Option<ContractDay> {
         let by_wall_clock =
             self.resumed_at.map(|at| at.wall_ms.saturating_add_unsigned(now.since(at.steady)));
-        Date::from_unix_ms(self.isolation.as_ref()?.unix_ms.max(by_wall_clock.unwrap_or(0)))
+        ContractDay::from_unix_ms(self.isolation.as_ref()?.unix_ms.max(by_wall_clock.unwrap_or(0)))
     }
 }
 

@@ -12,8 +12,8 @@
 use leasehold_ledger::command::Command;
 use leasehold_ledger::id::{AllocationId, Epoch, NodeId};
 use leasehold_ledger::time::{Moment, Now};
+use leasehold_ledger::{ContractDay, NOON_LEVEL};
 use leasehold_ledger::{FrozenLease, Replica};
-use leasehold_types::entitlement::Date;
 
 use super::Allocator;
 use super::message::OpenLeaseRequest;
@@ -211,11 +211,15 @@ impl Allocator {
     }
 }
 
-/// Updates the date in the ledger if `wall_ms` is on another day. That date decides when contracts
-/// start and end.
+/// Updates the ledger's day at midnight and at noon, when contracts start and end.
 pub(super) fn change_day_if_due(wall_ms: i64, replica: &Replica) -> Option<Command> {
+    let ledger = &replica.ledger;
     // Propose nothing before the cluster is bootstrapped.
-    replica.ledger.bootstrap_config()?;
-    let day = Date::from_unix_ms(wall_ms)?;
-    (replica.ledger.today() != Some(day)).then_some(Command::SetDay { day })
+    ledger.bootstrap_config()?;
+    let mut today = ContractDay::from_unix_ms(wall_ms)?;
+    today.is_past_noon |= ledger.level() < NOON_LEVEL;
+    let day = today.date;
+    let command =
+        if today.is_past_noon { Command::SetDay { day } } else { Command::SetMorning { day } };
+    (ledger.contract_day() != Some(today)).then_some(command)
 }

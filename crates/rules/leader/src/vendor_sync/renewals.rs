@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use leasehold_ledger::ExpiryKind;
 use leasehold_ledger::shortfall::units_on;
+use leasehold_ledger::{ExpiryKind, HALF_DAY_MS};
 use leasehold_types::entitlement::{Date, LicenseSet};
 
 use super::{DAY_MS, HOUR_MS};
@@ -22,8 +22,7 @@ const CHECK_FOR_MS: u64 = 7 * DAY_MS;
 pub(super) fn is_check_due(sets: &[LicenseSet], wall_ms: i64, silent_ms: u64, random: u64) -> bool {
     let Some(today) = Date::from_unix_ms(wall_ms) else { return false };
     let now_ms = wall_ms.unsigned_abs();
-    let is_time = |last_day: &Date| {
-        let end_ms = (last_day.days_since_epoch() + 1) * DAY_MS;
+    let is_time_for = |end_ms: u64| {
         let Some(since_ms) = now_ms.checked_sub(end_ms) else {
             let left_ms = end_ms - now_ms;
             return left_ms <= MIN_LEAD_MS + random % LEAD_JITTER_MS
@@ -31,6 +30,8 @@ pub(super) fn is_check_due(sets: &[LicenseSet], wall_ms: i64, silent_ms: u64, ra
         };
         is_pause_over(since_ms, silent_ms, random)
     };
+    // A renewal starts at midnight. Without one, the units end at noon.
+    let is_time = |day: &Date| is_time_for(day.end_ms()) || is_time_for(day.end_ms() + HALF_DAY_MS);
     let last_days: BTreeSet<Date> =
         sets.iter().map(|set| set.contract_end).filter(is_time).collect();
     last_days.into_iter().any(|last_day| {
@@ -69,6 +70,8 @@ mod tests {
             (-60, 9_000, true),
             (-30, 30, false),
             (40, 40, true),
+            (43_140, 700, true),
+            (43_240, 40, true),
             (86_400, 1_000, false),
             (86_400, 3_600, true),
             (700_000, 9_000, false),

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::command::{Command, CommandRefusal};
 use crate::event::EventKind;
 use crate::sites::placement::EXPLICIT_PLACEMENT_LEVEL;
-use crate::{Ledger, NodeRecord};
+use crate::{Ledger, NOON_LEVEL, NodeRecord};
 
 leasehold_types::number! {
     /// Counts from 1. Before the cluster is bootstrapped, its ledger has level 0.
@@ -161,6 +161,10 @@ impl Ledger {
         self.keep_recovery_time();
         if to >= EXPLICIT_PLACEMENT_LEVEL {
             self.write_implied_autonomies();
+        }
+        if to >= NOON_LEVEL {
+            // The catalog's unlimited sets depend on the level.
+            self.catalog_version += 1;
         }
         self.record_event(EventKind::LevelRaised { from, to });
     }

@@ -3,6 +3,7 @@
 
 mod activation_use;
 mod burst;
+pub(super) mod contracts;
 pub(super) mod failover;
 pub(super) mod layout;
 pub(super) mod overrides;

@@ -54,6 +54,8 @@ pub struct UnlimitedSet {
     /// A node activates the set as soon as the leader's response is overdue.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub starts_early: bool,
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub ends_at_noon: bool,
 }
 
 impl UnlimitedSet {
@@ -76,9 +78,15 @@ impl Ledger {
                     && !self.is_manual(&set.name, |placement| placement.activation);
                 let activate_after_ms = is_automatic.then(|| self.activation_delay_ms(&set.name));
                 let starts_early = activate_after_ms == Some(0) && self.level >= SUSPICION_LEVEL;
+                let ends_at_noon = self.ends_at_noon(set, self.entitled_sets());
                 (
                     set.name.clone(),
-                    UnlimitedSet { starts: set.starts, activate_after_ms, starts_early },
+                    UnlimitedSet {
+                        starts: set.starts,
+                        activate_after_ms,
+                        starts_early,
+                        ends_at_noon,
+                    },
                 )
             })
             .collect()

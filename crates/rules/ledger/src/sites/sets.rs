@@ -3,8 +3,7 @@
 //! units for each feature. A node *draws* (takes) units from a pool before it grants them to
 //! engines, the client programs.
 //!
-//! This file also installs the *entitlement*, the vendor's signed list of sets, and starts and ends
-//! contracts as the calendar day changes.
+//! This file also installs the *entitlement*, the vendor's signed list of sets.
 //!
 //! Four independent facts decide a draw: whether the **entitlement** in force names the feature,
 //! the set's **contract** on the ledger's day, the set's **state**, and which **sites** are up.
@@ -22,11 +21,9 @@ use serde::{Deserialize, Serialize};
 use crate::command::{ActionRefusal, CommandOutcome, CommandRefusal};
 use crate::event::EventKind;
 use crate::id::{NodeId, PoolId, SetName, SiteName};
-use crate::replay::OldRule;
-use crate::shortfall::shortfalls;
 use crate::{
-    AwayPolicy, Ledger, PoolSpec, SiteHealthRecord, TERMS_LEVEL, UNLIMITED_AUTONOMY_MS,
-    UnlimitedSet,
+    AwayPolicy, ContractDay, Ledger, PoolSpec, SiteHealthRecord, TERMS_LEVEL,
+    UNLIMITED_AUTONOMY_MS, UnlimitedSet,
 };
 
 /// The entitlement in force, with the document as the vendor signed it.
@@ -73,33 +70,6 @@ pub struct SetRecord {
     /// The last day on which the set may be granted.
     pub contract_end: Date,
 }
-
-/// What expires on a certain day: a set's contract, or its maintenance.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ExpiryKind {
-    Contract,
-    /// Engines built after the last day of the maintenance get no licenses.
-    Maintenance,
-}
-
-impl ExpiryKind {
-    /// The last day of the set's contract, and that of its maintenance.
-    #[must_use]
-    pub fn end_dates(set: &LicenseSet) -> [(Self, Date); 2] {
-        [(Self::Contract, set.contract_end), (Self::Maintenance, set.maintenance_until)]
-    }
-
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Contract => "contract",
-            Self::Maintenance => "maintenance",
-        }
-    }
-}
-
-/// The event log warns of an expiry this many days before. The longest time comes first.
-const EXPIRY_WARNING_DAYS: [u64; 3] = [30, 7, 1];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SetState {
@@ -201,12 +171,16 @@ impl SetTable {
     }
 
     /// Starts and ends contracts by an isolated node's own calendar. It never undoes what the ledger did.
-    pub fn advance_contracts(&mut self, sets: &BTreeMap<SetName, UnlimitedSet>, today: Date) {
+    pub fn advance_contracts(
+        &mut self,
+        sets: &BTreeMap<SetName, UnlimitedSet>,
+        today: ContractDay,
+    ) {
         for (name, set) in sets {
             let Some(record) = self.records.get_mut(name) else { continue };
-            if today > record.contract_end {
+            if today.is_after(record.contract_end, set.ends_at_noon) {
                 record.contract = ContractPhase::Ended;
-            } else if today >= set.starts && record.contract == ContractPhase::NotStarted {
+            } else if today.date >= set.starts && record.contract == ContractPhase::NotStarted {
                 record.contract = ContractPhase::Running;
             }
         }
@@ -226,10 +200,10 @@ impl SetTable {
 impl SetRecord {
     /// Makes a record from the entitlement. `previous` is the record that it replaces, if there is
     /// one.
-    fn new(set: &LicenseSet, today: Option<Date>, previous: Option<&Self>) -> Self {
+    fn new(set: &LicenseSet, contract: ContractPhase, previous: Option<&Self>) -> Self {
         Self {
             kind: set.kind,
-            contract: contract_phase(set, today),
+            contract,
             state: match (set.kind, previous) {
                 (SetKind::Production | SetKind::Burst, _) => SetState::Active,
                 (SetKind::Backup, None) => SetState::Standby,
@@ -298,11 +272,6 @@ impl SetRecord {
     }
 }
 
-/// Until a leader has reported the day, every contract is treated as running.
-fn contract_phase(set: &LicenseSet, today: Option<Date>) -> ContractPhase {
-    today.map_or(ContractPhase::Running, |today| set.phase_on(today))
-}
-
 impl Ledger {
     /// Verifies an entitlement, and replaces the one in force by it.
     pub(crate) fn install_entitlement(
@@ -347,7 +316,7 @@ impl Ledger {
             self.note_withdrawal(&entitlement.sets);
         }
         for set in &entitlement.sets {
-            self.rebuild_set_record(set);
+            self.build_set_record(set, self.contract_phase(set, &entitlement.sets));
         }
         self.fit_policy_to_sets();
         self.update_autonomies();
@@ -363,10 +332,14 @@ impl Ledger {
     /// Makes the record of a set from its entitlement, and applies the operators' settings for it
     /// (its placement).
     pub(crate) fn rebuild_set_record(&mut self, set: &LicenseSet) {
+        self.build_set_record(set, self.contract_phase(set, self.entitled_sets()));
+    }
+
+    fn build_set_record(&mut self, set: &LicenseSet, contract: ContractPhase) {
         let placement =
             self.placement(&set.name).map(|(_, placement)| placement.clone()).unwrap_or_default();
         let set = &self.with_derived_home(set, &placement);
-        let mut record = SetRecord::new(set, self.today, self.sets.get(&set.name));
+        let mut record = SetRecord::new(set, contract, self.sets.get(&set.name));
         record.apply_placement(&placement, set, self);
         if self.burst_limit(set) == Some(0) {
             record.state = SetState::Standby;
@@ -374,59 +347,17 @@ impl Ledger {
         self.sets.records.insert(set.name.clone(), record);
     }
 
-    /// Records a warning for each contract or maintenance that ends soon. A warning is due if one
-    /// of [`EXPIRY_WARNING_DAYS`] was reached when the ledger's day changed from `previous_day` to
-    /// `day`: for example, if 9 days were left before and 6 are left on `day`.
-    fn record_expiry_warnings(&mut self, previous_day: Option<Date>, day: Date) {
-        let days_left =
-            |end: Date, day: Date| end.days_since_epoch().checked_sub(day.days_since_epoch());
-        let is_due = |end: Date| {
-            let left_before = previous_day
-                .map_or(u64::MAX, |previous_day| days_left(end, previous_day).unwrap_or(0));
-            let Some(left) = days_left(end, day) else { return false };
-            EXPIRY_WARNING_DAYS
-                .iter()
-                .any(|threshold| left <= *threshold && *threshold < left_before)
-        };
+    /// Starts and ends the contracts of the entitlement in force by the ledger's day.
+    pub(super) fn update_contract_phases(&mut self) {
         let sets = self.entitled_sets();
-        // If other sets replace the units, nothing ends for engines, so no warning is needed.
-        let upcoming_shortfalls = (!self.replays(OldRule::EveryExpiryAnnounced))
-            .then(|| shortfalls(sets, day, EXPIRY_WARNING_DAYS[0]));
-        let needs_warning = |term: ExpiryKind, end: Date| {
-            let Some(upcoming) = &upcoming_shortfalls else { return true };
-            upcoming.iter().any(|shortfall| shortfall.term == term && shortfall.last_day == end)
-        };
-        let mut warnings = Vec::new();
-        for set in sets {
-            for (term, end) in ExpiryKind::end_dates(set) {
-                if is_due(end) && needs_warning(term, end) {
-                    warnings.push(EventKind::SetEnds { set: set.name.clone(), term, on: end });
-                }
-            }
-        }
-        for warning in warnings {
-            self.record_event(warning);
-        }
-    }
-
-    /// Sets the leader's calendar day, by which contracts start and end. The day may also go back,
-    /// so a wrong clock does not end a contract permanently.
-    pub(crate) fn set_day(&mut self, day: Date) {
-        let previous_day = self.today.replace(day);
-        self.record_expiry_warnings(previous_day, day);
-        if previous_day.is_some_and(|previous_day| previous_day < day) {
-            self.record_override_reminders();
-        }
-        let Some(installed) = &self.entitlement else { return };
+        let phases = sets.iter().map(|set| (set.name.clone(), self.contract_phase(set, sets)));
         let mut events = Vec::new();
-        for set in &installed.entitlement.sets {
-            let contract = contract_phase(set, self.today);
-            if let Some(record) = self.sets.records.get_mut(&set.name)
+        for (set, contract) in phases.collect::<Vec<_>>() {
+            if let Some(record) = self.sets.records.get_mut(&set)
                 && record.contract != contract
             {
                 record.contract = contract;
-                let availability = record.check_grantable();
-                events.push(EventKind::SetChanged { set: set.name.clone(), availability });
+                events.push(EventKind::SetChanged { set, availability: record.check_grantable() });
             }
         }
         if !events.is_empty() {
@@ -436,7 +367,9 @@ impl Ledger {
         for event in events {
             self.record_event(event);
         }
-        self.prune_unused_sets();
+        if self.entitlement.is_some() {
+            self.prune_unused_sets();
+        }
     }
 
     /// Deletes unused pools, and then the sets that have no pool left.

@@ -45,6 +45,22 @@ impl<'a> TermName<'a> {
     }
 }
 
+/// Whether one of `sets` continues `set` on the day after its end. Hand-signed names may differ in any way, so a set that
+/// starts on that day with one of its features counts, too, unless it continues another contract.
+pub(super) fn has_successor(set: &LicenseSet, sets: &[LicenseSet]) -> bool {
+    let Some(next_day) = set.contract_end.add_days(1) else { return false };
+    let is_same_contract = |a: &LicenseSet, b: &LicenseSet| {
+        TermName::of(&a.name).has_same_contract(TermName::of(&b.name))
+    };
+    let mut next_sets = sets.iter().filter(|next| next.is_in_force(next_day));
+    next_sets.clone().any(|next| is_same_contract(set, next))
+        || next_sets.any(|next| {
+            next.starts == next_day
+                && !sets.iter().any(|old| old.starts < next_day && is_same_contract(old, next))
+                && set.feature_keys().any(|key| next.feature_keys().any(|other| other == key))
+        })
+}
+
 impl Ledger {
     /// Finds renewed sets that may be missing a placement. Returns pairs `(old, new)`, where `new` follows
     /// `old`, and has no placement, or has not started and lacks a later change of it.

@@ -1,6 +1,6 @@
 //! A durable outbox for billed usage. The journal holds the usage that a node has counted and that
 //! the *ledger*, the cluster's Raft state machine, does not have yet. The node's journal actor
-//! stores it on disk as one value, and proposes its contents to the ledger.
+//! stores it on disk, followed by its [changes](JournalChange), and proposes its contents to the ledger.
 //!
 //! Usage is batched into numbered *segments*. The open segment still grows, and a sealed one never
 //! changes. The ledger *aggregates* a segment by adding it to the cluster's totals.
@@ -37,8 +37,11 @@ use leasehold_types::limits::{
 use serde::{Deserialize, Serialize};
 
 use crate::id::{EngineId, NodeId};
-use crate::is_default;
 use crate::usage::{EngineReport, MeteredUsage, Segment, Series, TenantUsage, UsageCounts};
+use crate::{Level, is_default};
+
+/// From this format level on, the journal on disk may be followed by changes.
+pub const JOURNAL_CHANGES_LEVEL: Level = Level(6);
 
 /// So many rows of tenants or sets take about as much space as a report without any.
 const TENANT_ROWS_PER_REPORT: usize = 10;
@@ -61,6 +64,27 @@ pub struct Journal {
     /// How many batches the spool had when the node last looked. From format level 4 on.
     #[serde(default, skip_serializing_if = "is_default")]
     pub spooled_batches: usize,
+}
+
+/// One of the frequent changes, as the node appends it to the stored journal.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum JournalChange {
+    Usage { series: Series, day: Option<Date>, usage: MeteredUsage },
+    Report(EngineReport),
+    Sealed,
+    Aggregated { number: u64 },
+    ReportsCounted(BTreeSet<(EngineId, u64)>),
+}
+
+impl JournalChange {
+    pub fn append_to(&self, bytes: &mut Vec<u8>) {
+        append_json(self, bytes);
+    }
+}
+
+fn append_json(value: &impl Serialize, bytes: &mut Vec<u8>) {
+    let written = serde_json::to_writer(bytes, value);
+    debug_assert!(written.is_ok(), "lists of names and numbers are always JSON");
 }
 
 /// The inclusive range of segment numbers that were dropped because the ledger can't accept them.
@@ -96,18 +120,33 @@ impl Journal {
         self
     }
 
-    /// The bytes to store on disk: JSON, so that people can read them.
+    /// The bytes to store on disk, which are JSON.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        let json = serde_json::to_vec(self);
-        debug_assert!(json.is_ok(), "lists of names and numbers are always JSON");
-        json.unwrap_or_default()
+        let mut bytes = Vec::new();
+        append_json(self, &mut bytes);
+        bytes
     }
 
-    /// Reads what [`Journal::to_bytes`] wrote. Returns `None` if the bytes are not a journal.
+    /// Reads what [`Journal::to_bytes`] wrote, and the changes after it. Returns `None` if the bytes are anything else.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        serde_json::from_slice(bytes).ok()
+        let mut json = serde_json::Deserializer::from_slice(bytes);
+        let mut journal = Self::deserialize(&mut json).ok()?;
+        for change in json.into_iter() {
+            journal.apply(change.ok()?);
+        }
+        Some(journal)
+    }
+
+    pub fn apply(&mut self, change: JournalChange) {
+        match change {
+            JournalChange::Usage { series, day, usage } => self.add_usage(series, day, &usage),
+            JournalChange::Report(report) => self.reports.push_back(report),
+            JournalChange::Sealed => _ = self.seal(),
+            JournalChange::Aggregated { number } => _ = self.on_aggregated(number),
+            JournalChange::ReportsCounted(ids) => self.reports.retain(|it| !ids.contains(&it.id())),
+        }
     }
 
     #[must_use]
@@ -202,8 +241,7 @@ impl Journal {
 
     /// Removes reports that the ledger has counted, now or earlier.
     pub fn on_reports_counted(&mut self, counted: &[EngineReport]) {
-        let ids: BTreeSet<(EngineId, u64)> = counted.iter().map(EngineReport::id).collect();
-        self.reports.retain(|report| !ids.contains(&report.id()));
+        self.apply(JournalChange::ReportsCounted(counted.iter().map(EngineReport::id).collect()));
     }
 
     /// Seals the open segment, unless a sealed one still waits for the ledger. So all usage that is
@@ -424,6 +462,28 @@ mod tests {
         journal.add_usage(SERIES, None, &usage_with_recognitions(2).into());
         assert_eq!(Journal::from_bytes(&journal.to_bytes()), Some(journal));
         assert_eq!(Journal::from_bytes(b"{}"), None);
+    }
+
+    #[test]
+    fn stored_changes_give_the_same_journal() {
+        let mut journal = Journal::new(NodeId(1), 4);
+        let mut bytes = journal.to_bytes();
+        let usage = |count| JournalChange::Usage {
+            series: SERIES,
+            day: None,
+            usage: usage_with_recognitions(count).into(),
+        };
+        let aggregated = JournalChange::Aggregated { number: 5 };
+        for change in [usage(1), JournalChange::Sealed, usage(2), aggregated, JournalChange::Sealed]
+        {
+            change.append_to(&mut bytes);
+            journal.apply(change);
+            assert_eq!(Journal::from_bytes(&bytes).as_ref(), Some(&journal));
+        }
+        assert_eq!(
+            (sealed_numbers(&journal), journal.pending_usage()),
+            (vec![6], usage_with_recognitions(2))
+        );
     }
 
     #[test]

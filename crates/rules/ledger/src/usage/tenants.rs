@@ -18,7 +18,7 @@ pub struct TenantUsage(BTreeMap<(FeatureId, SetKind), BTreeMap<TenantId, Counter
 type SerializedTenantRows = (FeatureId, SetKind, Vec<(TenantId, CounterValues)>);
 
 /// All tallies of some usage.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeteredUsage {
     pub counted: UsageCounts,
     /// The part of `counted` that has a tenant.

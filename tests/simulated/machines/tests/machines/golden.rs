@@ -455,6 +455,7 @@ fn history_of_level_6() -> Vec<Command> {
         Command::Heartbeat { heartbeats: vec![], wall_ms: 1_795_608_000_000, elapsed_ms: 1_000 },
         by_operator(Command::SetTwoSites(TwoSites::Declined)),
         by_operator(Command::SetTwoSites(TwoSites::FailOver { production, standby })),
+        Command::SetMorning { day: "2029-01-01".parse().unwrap() },
     ]);
     commands
 }

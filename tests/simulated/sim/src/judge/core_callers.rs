@@ -1,4 +1,4 @@
-//! Guarantee 5 at the end of a run whose faults stay: when all waits are over, a new caller gets every
+//! Guarantee 6 at the end of a run whose faults stay: when all waits are over, a new caller gets every
 //! unit that the guarantees let the core grant.
 
 use std::collections::BTreeMap;

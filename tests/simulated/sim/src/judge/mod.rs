@@ -8,7 +8,7 @@
 //! | `lost_calls` | guarantee 2: the excuses for a lost call, and the verdict |
 //! | `chances` | which nodes could have kept a call, and since when |
 //! | `free_units` | units that engines' records show to be free |
-//! | `core_callers` | guarantee 5 at a healthy core, while other faults stay |
+//! | `core_callers` | guarantee 6 at a healthy core, while other faults stay |
 
 mod chances;
 mod core_callers;
@@ -63,6 +63,7 @@ impl SimWorld {
             Command::InstallEntitlement { .. }
                 | Command::Place { .. }
                 | Command::SetDay { .. }
+                | Command::SetMorning { .. }
                 | Command::SetTimings { .. }
                 | Command::Tenants(_)
                 | Command::StandDown { .. }

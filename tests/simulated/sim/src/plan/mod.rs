@@ -84,9 +84,8 @@ pub(crate) struct RunPlan {
     pub(crate) max_units: u64,
     /// The longest autonomy of the set `eastern`. `None`: it never has one.
     pub(crate) autonomy_s: Option<u64>,
-    /// When a new calendar day begins and a contract ends. `None`: that does not happen in this
-    /// run.
-    pub(crate) midnight_at: Option<TrueTime>,
+    /// When the last day of a contract is over everywhere. `None`: that does not happen in this run.
+    pub(crate) last_day_ends_at: Option<TrueTime>,
 }
 
 #[derive(Clone, Debug)]
@@ -174,7 +173,7 @@ impl RunPlan {
             faults: Vec::new(),
             max_units: if profile == FaultProfile::LongPartitions { 4 } else { rng.between(3, 9) },
             autonomy_s: random_autonomy_s(seed, initial_timings.lease_ms),
-            midnight_at: None,
+            last_day_ends_at: None,
         };
         plan.complete(seed, rng);
         plan
@@ -183,7 +182,7 @@ impl RunPlan {
     /// Adapts the plan to the seed's mode, and draws its faults.
     fn complete(&mut self, seed: u64, rng: &mut SeededRng) {
         if self.profile == FaultProfile::Overlapping && rng.chance_per_mille(300) {
-            self.midnight_at = Some(rng.below(self.heal_at));
+            self.last_day_ends_at = Some(rng.below(self.heal_at));
         }
         if self.has_unlimited_sets {
             self.sites = 2;

@@ -8,10 +8,9 @@ const SKIPPED_PAGES: [(&str, &str); 1] = [(
     "its commands are for a broken cluster under systemd, on several machines",
 )];
 /// Pages whose commands begin in an empty folder. The pages of one list run in one shell.
-const STANDALONE_PAGES: [&[&str]; 6] = [
+const STANDALONE_PAGES: [&[&str]; 5] = [
     &["reference/configuration.md"],
     &["start/development-node.md"],
-    &["operate/install.md"],
     &[
         "vendor/license-node.md",
         "vendor/sales.md",

@@ -23,7 +23,7 @@ pub async fn show_capacity(
         .history
         .read(move |archive| run_query(archive, current.as_ref(), &calendar, now_s, &query))
         .await?;
-    context.consensus.read(|replica| {
+    context.consensus.read_copy(|replica| {
         add_licenses(&mut response, request, &replica.ledger, replica.clock_ms(now), now_s);
     });
     Ok(response)

@@ -29,9 +29,10 @@ use leasehold_grantor::ReportedFailure;
 use leasehold_history::calendar::Calendar;
 use leasehold_ledger::id::{RequestId, SiteName};
 use leasehold_ledger::time::Moment;
+use leasehold_transport::PeerInfo;
 use leasehold_wire::v1;
 use leasehold_wire::v1::licensing_server::Licensing;
-use metrics::Histogram;
+use metrics::{Histogram, counter};
 use parse::{
     bearer_of, client_of, named_client_of, parse_checkin, parse_checkout_item, parse_renewal,
     require_valid, wire_checkin_answer, wire_checkout_answer, wire_renew_answer,
@@ -110,6 +111,14 @@ impl Licensing for LicensingService {
         let started_at = Instant::now();
         let (_, extensions, request) = request.into_parts();
         require_valid(request.items.len(), &request.engine_instance, &request.sdk_version)?;
+        // A call whose license has lapsed still runs.
+        if extensions.get().is_some_and(PeerInfo::is_overloaded)
+            && request.items.iter().all(|item| item.replaced_receipt.is_empty())
+        {
+            counter!("leasehold_limit_reached_total", "listener" => "engines", "limit" => "processor").increment(1);
+            let answers = vec![overloaded_answer(); request.items.len()];
+            return Ok(Response::new(v1::CheckoutResponse { answers }));
+        }
         let site = self.record_engine_site(&request.site);
         let client =
             named_client_of(&extensions, &request.engine_instance, request.sdk_version, site);
@@ -199,6 +208,17 @@ impl Licensing for LicensingService {
         let cluster_id = cluster.map(|id| id.to_string()).unwrap_or_default();
         Ok(Response::new(v1::ListNodesResponse { nodes, is_development, cluster_id }))
     }
+}
+
+/// Leaves the node's processor time to renewals. The engine reports the caller if it gives up.
+fn overloaded_answer() -> v1::CheckoutAnswer {
+    let denied = v1::Denied {
+        reason: v1::Reason::NotReady.into(),
+        cause: v1::DenialCause::Overloaded.into(),
+        retry_after_ms: 1_000,
+        ..v1::Denied::default()
+    };
+    v1::CheckoutAnswer { answer: Some(v1::checkout_answer::Answer::Denied(denied)) }
 }
 
 /// The status of a request that failed as a whole. The file `licensing.proto` tells engines after

@@ -47,3 +47,28 @@ fn a_caller_that_a_drained_node_has_denied_uses_the_next_connection_to_that_addr
     machine.tick(1_001);
     assert_eq!(request_id(&only_call(&mut machine)), request_id(&denied));
 }
+
+#[test]
+fn an_overloaded_node_gets_few_checkouts_and_callers_give_up_early_only_if_that_lasts() {
+    let cause = v1::DenialCause::Overloaded;
+    let overloaded = Denial::from(Denied { cause: cause.into(), ..denied(Reason::NotReady) });
+    for (first_denied_ms, refused) in [(4_000, 0), (1_000, 9)] {
+        let mut machine = machine_with_nodes(1);
+        let checkouts_at = |machine: &mut ClientMachine, now_ms| {
+            machine.tick(now_ms);
+            let items = machine.take_calls().into_iter().map(|call| {
+                if let RpcItems::Checkout(items) = call.items { items.len() } else { 0 }
+            });
+            items.sum::<usize>()
+        };
+        machine.note_overload(first_denied_ms, 0, &overloaded);
+        machine.note_overload(4_000, 0, &overloaded);
+        (0..9).for_each(|_| _ = machine.checkout(4_500, checkout_request()));
+        assert_eq!(checkouts_at(&mut machine, 4_900), 0);
+        assert_eq!(checkouts_at(&mut machine, 5_000), 1);
+        machine.tick(5_500);
+        let notices = machine.take_notices();
+        let is_refused = |notice: &&ClientNotice| matches!(notice, ClientNotice::Refused { error: CheckoutError::Denied(denial), .. } if denial.cause() == cause);
+        assert_eq!(notices.iter().filter(is_refused).count(), refused);
+    }
+}

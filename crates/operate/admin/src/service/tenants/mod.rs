@@ -45,8 +45,10 @@ impl Tenants for TenantsService {
             scan_cluster(&self.context, &page.call_query()).await
         };
         let now_s = cluster_time_s(&self.context);
-        let response =
-            self.context.consensus.read(|replica| page.to_response(&replica.ledger, &calls, now_s));
+        let response = self
+            .context
+            .consensus
+            .read_copy(|replica| page.to_response(&replica.ledger, &calls, now_s));
         Ok(Response::new(response))
     }
 }

@@ -192,6 +192,7 @@ fn feature_note(units: &FeatureAvailability) -> String {
         (units.free_reserved.min(units.free), "of the free are reserved"),
         (units.waiting, "waited for"),
         (units.on_standby, "more in backup sets"),
+        (units.from_backup_sets, "are from backup sets"),
     ];
     format_list(
         notes.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}")),
@@ -209,7 +210,9 @@ fn nodes_text(overview: &ClusterOverview) -> String {
     let mut table = new_table(&["ID", "NODE", "SITE", "STATE", "CALLS"], &["ID", "CALLS"]);
     for node in nodes {
         let leader = if overview.status.leader == Some(node.node_id) { ", leader" } else { "" };
-        let state = format!("{}{leader}", node_state_label(node, overview.leaderless.as_ref()));
+        let witness = if node.is_witness { ", witness" } else { "" };
+        let state =
+            format!("{}{leader}{witness}", node_state_label(node, overview.leaderless.as_ref()));
         let calls = overview.running_calls(node).map_or("-".to_owned(), |calls| calls.to_string());
         table.add_row([
             node.node_id.to_string(),

@@ -265,7 +265,7 @@ fn plain_command() -> impl Strategy<Value = Command> {
         1 => node().prop_map(|node| Command::Remove { node }),
         1 => any::<[u8; 32]>().prop_map(|secret| Command::RotateReceiptKey { secret }),
         1 => number().prop_map(|before| Command::RetireKeys { before }),
-        1 => day().prop_map(|day| Command::SetDay { day }),
+        1 => day_command(),
         1 => (number(), timings())
             .prop_map(|(after, timings)| Command::SetTimings { after, timings }),
         1 => number().prop_map(|change| Command::FinishTimingsChange { change }),
@@ -568,4 +568,10 @@ fn stop_command() -> impl Strategy<Value = Command> {
             Command::ListCalls { node, epoch, lines }
         },
     )
+}
+
+fn day_command() -> impl Strategy<Value = Command> {
+    day().prop_flat_map(|day| {
+        prop_oneof![Just(Command::SetDay { day }), Just(Command::SetMorning { day })]
+    })
 }

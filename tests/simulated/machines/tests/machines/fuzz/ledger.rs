@@ -129,7 +129,7 @@ fn the_fuzz_tests_generate_every_command() {
 }
 
 /// The number of variants of [`Command`].
-const COMMAND_KINDS: usize = 46;
+const COMMAND_KINDS: usize = 47;
 
 /// The match has no `_`, so a new command does not compile until it is added here.
 fn command_name(command: &Command) -> &'static str {
@@ -151,6 +151,7 @@ fn command_name(command: &Command) -> &'static str {
         Command::Ordered { .. } => "Ordered",
         Command::Announce { .. } => "Announce",
         Command::SetDay { .. } => "SetDay",
+        Command::SetMorning { .. } => "SetMorning",
         Command::CloseLease { .. } => "CloseLease",
         Command::ListCalls { .. } => "ListCalls",
         Command::RecordConfiguration { .. } => "RecordConfiguration",
@@ -288,9 +289,8 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
             (*epoch, *seq) = ledger.lease(*node).map_or((*epoch, *seq), |it| (it.epoch, it.seq));
         }
         Command::CloseLease { node, epoch, used } => {
-            let view = view_of(node);
-            *epoch = view.newest_epoch;
-            for (line, held) in used.iter_mut().zip(&view.allocations) {
+            *epoch = view_of(node).newest_epoch;
+            for (line, held) in used.iter_mut().zip(&view_of(node).allocations) {
                 line.allocation = held.allocation;
             }
         }
@@ -323,6 +323,7 @@ pub(super) fn steer_command(ledger: &Ledger, mut command: Command, index: Index)
         | Command::Ordered { .. }
         | Command::Announce { .. }
         | Command::SetDay { .. }
+        | Command::SetMorning { .. }
         | Command::Unfence { .. }
         | Command::CountReports { .. }
         | Command::Reopen { .. }

@@ -95,7 +95,8 @@ pub(super) fn run_command(world: &mut ScenarioWorld, tokens: &[&str]) -> Result<
         }
         ["drain", name] => world.drain(name),
         ["retire", name] => world.retire(name),
-        ["day", day] => world.set_day(day),
+        ["day", day] => world.set_time(day, 0),
+        ["noon", day] => world.set_time(day, leasehold_ledger::HALF_DAY_MS),
         ["wait", time] => world.run_for(parse_duration_ms(time)?),
         ["checkout", engines, node, ref rest @ ..] => {
             let spec = parse_checkout(rest)?;

@@ -157,11 +157,12 @@ impl ScenarioWorld {
         self.driver.machines[index].wall_ahead_ms += by_ms;
     }
 
-    /// Sets the leader's wall clock to this day. A grantor whose wall clock jumped would think that its
+    /// Sets the leader's wall clock to a time of this day. A grantor whose wall clock jumped would think that its
     /// machine had been paused.
-    pub(crate) fn set_day(&mut self, day: &str) {
+    pub(crate) fn set_time(&mut self, day: &str, after_ms: u64) {
         let day: Date = day.parse().unwrap();
-        self.driver.leader_ahead_ms = i64::try_from(day.start_ms()).unwrap() - WALL_START_MS;
+        self.driver.leader_ahead_ms =
+            i64::try_from(day.start_ms() + after_ms).unwrap() - WALL_START_MS;
     }
 
     pub(crate) fn drain(&mut self, name: &str) {

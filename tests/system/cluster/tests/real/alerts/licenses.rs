@@ -68,10 +68,10 @@ async fn alerts_on_licenses_fire_at_a_real_node_and_resolve() {
     monitored.expect_alerts("the contract ends in ten days", &["LeaseholdSetEnds"]).await;
     monitored.cluster.install_sets(set_with_renewal(&set_ending_in(300), 10).to_vec()).await;
     monitored.expect_alerts("it ends in ten days, and another set replaces its units", &[]).await;
-    monitored.cluster.install_sets(vec![set_ending_in(-1)]).await;
+    monitored.cluster.install_sets(vec![set_ending_in(-2)]).await;
     // It was the only set, so no node can grant.
     let contract_ended_alerts = ["LeaseholdNoService", "LeaseholdSetEnded", "LeaseholdSetEnds"];
-    monitored.expect_alerts("the contract ended yesterday", &contract_ended_alerts).await;
+    monitored.expect_alerts("the contract ended two days ago", &contract_ended_alerts).await;
 }
 
 /// A license set whose contract ends in `days` days. A negative number is in the past.

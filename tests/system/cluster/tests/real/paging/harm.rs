@@ -75,7 +75,7 @@ impl Harm {
             }
             Self::EndedContract => {
                 let set = production_set("production", None, [(FEATURE, UNITS)]).unwrap();
-                let (contract_end, maintenance_until) = (date_in_days(-1), date_in_days(-1));
+                let (contract_end, maintenance_until) = (date_in_days(-2), date_in_days(-2));
                 cluster
                     .install_sets(vec![LicenseSet { contract_end, maintenance_until, ..set }])
                     .await;

@@ -181,7 +181,7 @@ async fn upgrade_and_roll_back(mut sites: TwoSites) {
 
     let fault_ms = Clock::Steady.now();
     sites.power_off(sites.layout.east);
-    load.assert_serves_within("outage", fault_ms, FAILOVER_LIMIT_MS).await;
+    load.assert_denies_nobody("outage", fault_ms).await;
     // The outage activates spare, and each round of restarts may.
     let activations = fail_back(sites, load).await;
     assert!((1..=4).contains(&activations), "{activations} activations");
