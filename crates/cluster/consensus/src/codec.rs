@@ -51,15 +51,16 @@ pub(crate) fn compress_entry(encoded: Vec<u8>) -> Vec<u8> {
         .concat()
 }
 
+pub(crate) fn decompress_entry(stored: &[u8]) -> io::Result<Cow<'_, [u8]>> {
+    let [COMPRESSED, packed @ ..] = stored else { return Ok(Cow::Borrowed(stored)) };
+    miniz_oxide::inflate::decompress_to_vec(packed)
+        .map(Cow::Owned)
+        .map_err(|error| invalid_data(format!("a log entry can't be decoded: {error}")))
+}
+
 /// Decodes an entry of this node's log. Also returns its length without compression.
 pub(crate) fn decode_stored_entry(stored: &[u8]) -> io::Result<(Entry, usize)> {
-    let encoded = match stored {
-        [COMPRESSED, packed @ ..] => Cow::Owned(
-            miniz_oxide::inflate::decompress_to_vec(packed)
-                .map_err(|error| invalid_data(format!("a log entry can't be decoded: {error}")))?,
-        ),
-        _ => Cow::Borrowed(stored),
-    };
+    let encoded = decompress_entry(stored)?;
     Ok((decode(&encoded, "a log entry")?, encoded.len()))
 }
 

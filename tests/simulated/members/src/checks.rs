@@ -44,6 +44,7 @@ impl AppliedHistory {
                 break;
             }
             process.next_index_to_compare = index + 1;
+            let entry = leasehold_consensus::testing::uncompressed_entry(&entry)?;
             let (first_node, first_entry) =
                 self.entries.entry((generation, index)).or_insert((node, entry.clone()));
             anyhow::ensure!(

@@ -37,6 +37,14 @@ pub fn skip_for_newest_entry(log: &LogStore) -> io::Result<Option<EntrySkip>> {
     Ok(None)
 }
 
+/// The bytes of a stored entry that are the same at all nodes. A node compresses it only if it knew the format level.
+///
+/// # Errors
+/// The entry is damaged.
+pub fn uncompressed_entry(stored: &[u8]) -> io::Result<Vec<u8>> {
+    codec::decompress_entry(stored).map(Vec::from)
+}
+
 /// A message that asks for a vote in the highest possible term. If a node stored that term, no node
 /// could ever be elected again.
 ///

@@ -209,11 +209,12 @@ impl JournalTask {
         if !batches.is_ok_and(|batches| batches.is_empty()) {
             self.spool_retry_at = Some(Instant::now());
         }
-        let journal_on_disk = match self.with_store(UsageStore::load).await? {
-            StoredJournal::Empty => return Ok(()),
-            StoredJournal::Value(bytes) => Journal::from_bytes(&bytes),
-            StoredJournal::Damaged => None,
+        let read = |store: &mut UsageStore| match store.load() {
+            StoredJournal::Empty => None,
+            StoredJournal::Value(bytes) => Some(Journal::from_bytes(&bytes)),
+            StoredJournal::Damaged => Some(None),
         };
+        let Some(journal_on_disk) = self.with_store(read).await? else { return Ok(()) };
         let journal_on_disk = journal_on_disk.filter(|journal| journal.node() == self.context.node);
         // Sealing the previous process's last segment changes the journal, so it has to be saved
         // again.

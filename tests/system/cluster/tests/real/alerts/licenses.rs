@@ -78,7 +78,7 @@ async fn alerts_on_licenses_fire_at_a_real_node_and_resolve() {
 fn set_ending_in(days: i64) -> LicenseSet {
     let end = date_in_days(days);
     let set = production_set("production", None, [(FEATURE, UNITS as u64)]).unwrap();
-    LicenseSet { contract_end: end, maintenance_until: end, ..set }
+    LicenseSet { starts: set.starts.min(end), contract_end: end, maintenance_until: end, ..set }
 }
 
 /// The node is not ready once its certificate has expired, because no engine can connect to it.

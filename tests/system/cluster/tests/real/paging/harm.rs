@@ -75,9 +75,14 @@ impl Harm {
             }
             Self::EndedContract => {
                 let set = production_set("production", None, [(FEATURE, UNITS)]).unwrap();
-                let (contract_end, maintenance_until) = (date_in_days(-2), date_in_days(-2));
+                let [starts, contract_end, maintenance_until] = [date_in_days(-2); 3];
                 cluster
-                    .install_sets(vec![LicenseSet { contract_end, maintenance_until, ..set }])
+                    .install_sets(vec![LicenseSet {
+                        starts,
+                        contract_end,
+                        maintenance_until,
+                        ..set
+                    }])
                     .await;
             }
             Self::NoQuorum => {
