@@ -106,7 +106,12 @@ impl HistoryHandle {
         {
             tracing::debug!(%error, "a record of the history is fetched later");
         }
-        self.open_minute.send_replace(Some(Arc::new(open)));
+        self.set_open_minute(open);
+    }
+
+    /// Only in memory.
+    pub(crate) fn set_open_minute(&self, minute: MinuteRecord) {
+        self.open_minute.send_replace(Some(Arc::new(minute)));
     }
 
     /// Returns a block for another node. `None`: there is no answer.

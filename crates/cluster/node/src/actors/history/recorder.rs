@@ -30,7 +30,7 @@ use crate::purpose::Purpose;
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(100);
 const PROBE_PAUSE: Duration = Duration::from_millis(250);
 const LEADERSHIP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The open minute is broadcast after each poll, unless that would exceed this rate. Only large
+/// The open minute is stored and broadcast after each poll, unless that would exceed this rate. Only large
 /// clusters reach the limit.
 const MAX_OPEN_MINUTE_BYTES_PER_MS: u64 = 100;
 
@@ -262,11 +262,13 @@ impl RecorderTask {
     /// Sends the minutes that are over, and then the open one, to all nodes.
     fn publish(&mut self, completed: Vec<MinuteRecord>, open: MinuteRecord) {
         let context = &self.context;
-        let is_broadcast_due = !completed.is_empty() || self.next_broadcast_at <= Instant::now();
+        if completed.is_empty() && Instant::now() < self.next_broadcast_at {
+            return context.history.set_open_minute(open);
+        }
         let minutes = completed.into_iter().map(|minute| (minute, true)).chain([(open, false)]);
         let mut payloads = Vec::new();
         for (minute, is_complete) in minutes {
-            if is_broadcast_due && let Ok(payload) = encode(&minute) {
+            if let Ok(payload) = encode(&minute) {
                 payloads.push((payload, is_complete));
             }
             context.history.store_minute(minute, is_complete);
