@@ -83,7 +83,7 @@ silent: test-tools browser-packages programs ## The scenes of history, alerts, b
 ##@ Cost and overload
 
 costs: build programs ## A node's processor time, writes and memory at two sizes, and callers at starved nodes; note the results
-	$(STAGE) "costs" tests/bench/costs | tee docs/internals/results/costs.txt
+	$(STAGE) "costs" bash -o pipefail -c 'tests/bench/costs | tee docs/internals/results/costs.txt'
 
 scale: release-tools ## Measure history and dashboard with 1,000 features on seven simulated nodes
 	$(STAGE) "a large cluster" $(RELEASE_CARGO) test --locked --release --package leasehold-admin --lib \
