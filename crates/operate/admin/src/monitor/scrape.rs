@@ -37,13 +37,13 @@ const MAX_REPORTS_AGE_MS: u64 = 60_000;
 pub(super) struct StateMetrics {
     context: NodeContext,
     /// The monitor also updates the readiness, so a scrape holds this lock only for a copy.
-    observed: Mutex<Observed>,
-    scraped: Mutex<Scraped>,
+    observed: Mutex<TickState>,
+    scraped: Mutex<ScrapeState>,
 }
 
 /// What the monitor's ticks have seen.
 #[derive(Clone, Default)]
-struct Observed {
+struct TickState {
     leader: Option<NodeId>,
     peaks: PoolPeaks,
     /// `None` unless this node leads. The totals start again each time it becomes the leader.
@@ -55,7 +55,7 @@ struct Observed {
 
 /// What one scrape leaves to the next.
 #[derive(Default)]
-struct Scraped {
+struct ScrapeState {
     caller_totals: CallerTotals,
     oldest_checkouts: OldestCheckouts,
     shortfalls: ShortfallCache,
@@ -129,7 +129,12 @@ impl StateMetrics {
     }
 
     /// Returns the series of pools as text.
-    fn publish(&self, replica: &Replica, observed: &Observed, scraped: &mut Scraped) -> String {
+    fn publish(
+        &self,
+        replica: &Replica,
+        observed: &TickState,
+        scraped: &mut ScrapeState,
+    ) -> String {
         let (context, ledger) = (&self.context, &replica.ledger);
         let time = now(&context.clock);
         let now = time.steady;
