@@ -33,9 +33,9 @@ pub(crate) async fn fetch(api: &InProcessApi) -> Result<ClusterOverview, Status>
     let mut overview = ClusterOverview {
         leaderless,
         time_zone: TimeZone::get(configured_time_zone(&settings)).unwrap_or(TimeZone::UTC),
-        failover: failover.map(tonic::Response::into_inner).unwrap_or_default(),
         ..ClusterOverview::from_status(status)
     };
+    overview.set_failover(failover.map(tonic::Response::into_inner).unwrap_or_default());
     overview.set_cloud(cloud.map(tonic::Response::into_inner).unwrap_or_default());
     Ok(overview)
 }

@@ -48,6 +48,11 @@ fn free_units(pool: &v1::PoolStatus, status: &v1::StatusResponse) -> u64 {
         .fold(pool.entitled, u64::saturating_sub)
 }
 
+/// Whether some site can grant a unit of the pool now.
+pub(crate) fn can_grant(pool: &v1::PoolStatus, status: &v1::StatusResponse) -> bool {
+    !pool.usable_at.is_empty() && free_units(pool, status) > 0
+}
+
 impl FeatureAvailability {
     pub(crate) fn from_pools(pools: &[&v1::PoolStatus], status: &v1::StatusResponse) -> Self {
         let granting_sites =

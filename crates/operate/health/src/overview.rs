@@ -8,6 +8,7 @@ use jiff::tz::TimeZone;
 use leasehold_display::{NodeNames, format_local_time};
 use leasehold_wire::v1::{self, LeaseState};
 
+use crate::availability::can_grant;
 use crate::{FeatureAvailability, Grade};
 
 #[derive(Debug)]
@@ -29,6 +30,19 @@ pub struct ClusterOverview {
 }
 
 impl ClusterOverview {
+    /// A site with an outage has not run out while a backup set stands in for it, at whichever site.
+    pub fn set_failover(&mut self, failover: v1::ShowFailoverResponse) {
+        for set in &failover.sets {
+            let pools = self.status.pools.iter().filter(|pool| pool.set == set.name);
+            for pool in pools.filter(|pool| can_grant(pool, &self.status)) {
+                let Some(feature) = self.features.get_mut(&pool.feature) else { continue };
+                let is_covered = |site: &String| set.causes.iter().any(|it| it.site == *site);
+                feature.exhausted_sites.retain(|site| !is_covered(site));
+            }
+        }
+        self.failover = failover;
+    }
+
     /// An isolated node's own count of the time without the vendor wins, because its ledger stands still.
     pub fn set_cloud(&mut self, cloud: v1::CloudStatusResponse) {
         self.cloud = cloud;

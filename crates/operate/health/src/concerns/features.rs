@@ -10,6 +10,8 @@ use crate::{ClusterOverview, Concern, FeatureAvailability, Grade, NextStep, Subj
 
 /// At or above this utilization, a feature is about to run out.
 const HIGH_UTILIZATION_PER_MILLE: u64 = 900;
+const HELD_BACK_ADVICE: &str = "Units are held back after a restart, or after calls have moved. They \
+                                become free by themselves, usually within a minute.";
 
 pub(super) fn feature_concerns(overview: &ClusterOverview) -> Vec<(Subject, Concern)> {
     let features = overview.features.iter();
@@ -92,10 +94,46 @@ fn feature_concern(
         let mut standby =
             pools.filter(|pool| pool.feature == name && pool.state() == v1::SetState::Standby);
         let activate = standby.next().map(|pool| NextStep::ActivateSet(pool.set.clone()));
-        Concern::new("feature_exhausted", Grade::Bad, what, cause_advice(DenialCause::AllInUse))
-            .with_steps(activate)
+        let advice = match held_back {
+            0 => cause_advice(DenialCause::AllInUse),
+            _ => HELD_BACK_ADVICE,
+        };
+        Concern::new("feature_exhausted", Grade::Bad, what, advice).with_steps(activate)
     } else {
         let what = format!("Only {free} of {entitled} units of {name} are free.");
         Concern::new("feature_nearly_full", Grade::Warn, what, "Compare this with its usual peak.")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restarted_site_lacks_units_only_if_no_backup_set_stands_in_and_needs_no_purchase() {
+        let pool = |set: &str, site: &str, held_back| v1::PoolStatus {
+            set: set.to_owned(),
+            feature: "asr".to_owned(),
+            state: v1::SetState::Active.into(),
+            usable_at: vec![site.to_owned()],
+            entitled: 9,
+            held_back,
+            ..Default::default()
+        };
+        let advice = |backup_is_for: &str, backup_held_back| {
+            let east =
+                v1::SiteStatus { name: "east".to_owned(), live_nodes: 1, ..Default::default() };
+            let pools = vec![pool("main", "east", 9), pool("backup", "west", backup_held_back)];
+            let status = v1::StatusResponse { sites: vec![east], pools, ..Default::default() };
+            let mut overview = ClusterOverview::from_status(status);
+            let causes = vec![v1::Cause { site: backup_is_for.to_owned(), ..Default::default() }];
+            let set = v1::BackupSet { name: "backup".to_owned(), causes, ..Default::default() };
+            overview
+                .set_failover(v1::ShowFailoverResponse { sets: vec![set], ..Default::default() });
+            feature_concerns(&overview).pop().map(|(_, concern)| concern.advice)
+        };
+        assert_eq!(advice("east", 0), None);
+        assert_eq!(advice("east", 9).as_deref(), Some(HELD_BACK_ADVICE));
+        assert_eq!(advice("north", 0).as_deref(), Some(HELD_BACK_ADVICE));
     }
 }

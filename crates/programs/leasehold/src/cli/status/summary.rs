@@ -52,7 +52,7 @@ pub(super) async fn complete(
             target.call(failover.show_failover(v1::ShowFailoverRequest {})),
             target.call(cloud.cloud_status(v1::CloudStatusRequest {})),
         )?;
-        overview.failover = failover;
+        overview.set_failover(failover);
         overview.set_cloud(cloud);
     }
     Ok(overview)
