@@ -252,7 +252,11 @@ pub fn harmed_calls_advice(group: &v1::HarmedCalls) -> &'static str {
             "Roll the engines back to an older build, or renew the software maintenance."
         }
         Reason::ContactLapsed => "Repair the connection to the vendor, and send a report.",
-        Reason::CutOff | Reason::NotReady => cause_advice(DenialCause::NoLeader),
+        Reason::CutOff => cause_advice(DenialCause::NoLeader),
+        Reason::NotReady => {
+            "Check that the nodes have a leader and enough processor time, and that the engines can \
+             reach the nodes of other sites."
+        }
         Reason::Draining | Reason::Quarantined => {
             "The engines asked only nodes that were stopping, drained or fenced. Check that they \
              know and can reach other nodes."
