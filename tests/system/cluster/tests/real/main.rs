@@ -21,6 +21,7 @@ mod chaos;
 mod conformance;
 mod connections;
 mod contention;
+mod contract_end;
 mod corrections;
 mod customer_year;
 mod dashboard;

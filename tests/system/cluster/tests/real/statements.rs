@@ -14,7 +14,7 @@ use leasehold_types::entitlement::{Date, LicenseSet, SetKind};
 use serde_json::Value;
 
 use crate::license_node::VendorFixture;
-use crate::wrong_clock::faketime_launcher;
+use crate::wrong_clock::{faketime_launcher, set_clock_offset};
 
 const TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -132,9 +132,7 @@ impl Customer {
     }
 
     fn travel_to(&self, day: Date) {
-        // The node must never read an empty file.
-        fs::write(self.cluster.path("next"), format!("+{}d", today().days_until(day))).unwrap();
-        fs::rename(self.cluster.path("next"), self.cluster.path("date")).unwrap();
+        set_clock_offset(&self.cluster.path("date"), &format!("+{}d", today().days_until(day)));
     }
 
     async fn work(&mut self, day: Date, recognitions: u64, units: u64) {

@@ -2,6 +2,7 @@
 //! and operators must see in the status, the metrics and the events which node's clock is wrong.
 
 use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use leasehold_cluster_tests::{
@@ -77,4 +78,11 @@ pub(crate) fn faketime_launcher(offset_file: &str) -> Vec<String> {
         "FAKETIME_DONT_FAKE_MONOTONIC=1".to_owned(),
     ];
     ["env".to_owned()].into_iter().chain(variables).collect()
+}
+
+/// Replaces the file, so that a running process never reads it empty.
+pub(crate) fn set_clock_offset(offset_file: &Path, offset: &str) {
+    let next = offset_file.with_extension("next");
+    fs::write(&next, offset).unwrap();
+    fs::rename(next, offset_file).unwrap();
 }
