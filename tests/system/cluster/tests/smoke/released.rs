@@ -7,6 +7,7 @@ use leasehold_cluster_tests::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "starts one release after the other: make system-test"]
 async fn the_data_of_earlier_releases_gives_the_same_answers() {
     for release in RecordedRelease::all().split_last().unwrap().1 {
         assert_same_answers(release).await;
