@@ -24,7 +24,8 @@ async fn a_term_without_a_successor_lasts_until_noon_and_terms_never_overlap() {
         ending(set("main", ("asr", 2))),
         LicenseSet { starts: next_day, ..set(&format!("main-{next_day}"), ("asr", 3)) },
     ];
-    let mut cluster = Cluster::prepare(ClusterSettings::quick());
+    let settings = ClusterSettings { certificate_years: 1, ..ClusterSettings::quick() };
+    let mut cluster = Cluster::prepare(settings);
     let offset_file = cluster.path("date");
     fs::write(&offset_file, "+0").unwrap();
     cluster.set_launcher(1, faketime_launcher(offset_file.to_str().unwrap()));
