@@ -471,6 +471,38 @@ mod tests {
     }
 
     #[test]
+    fn the_unrecorded_seconds_of_a_killed_site_are_no_outage_while_the_standby_has_its_lease() {
+        let member = RosterMember { site: "east".parse().unwrap(), live_epoch: Some(Epoch(1)) };
+        let members = [(NodeId(1), member.clone()), (NodeId(2), member)].into();
+        let roster = ClusterRoster { members, ..ClusterRoster::default() };
+        let set = |log: &mut ActivityLog, at_ms, is_serving, is_leased| {
+            let standing = NodeStanding { is_serving, is_leased };
+            log.confirm_standing(Moment(at_ms), standing, Moment(u64::MAX));
+        };
+        let lead = |minute, since_ms, logs: [(u8, &mut ActivityLog); 2]| {
+            let mut recorder = HistoryRecorder::resume(minute, now(since_ms));
+            let now_ms = since_ms + 3_000;
+            let requests = recorder.requests(now(now_ms), &roster);
+            for ((node, request), (process, log)) in requests.iter().zip(logs) {
+                let page = log.read(Moment(now_ms), ProcessId([process; 16]), request);
+                recorder.add_page(*node, page, now_ms..now_ms);
+            }
+            recorder.advance(now(now_ms), &roster, &BTreeMap::new());
+            recorder
+        };
+        let [mut killed, mut restarted, mut standby] = [(); 3].map(|()| ActivityLog::default());
+        set(&mut killed, 6_000_000, true, true);
+        set(&mut standby, 6_000_000, false, true);
+        let first = lead(MinuteRecord::default(), 6_000_000, [(1, &mut killed), (2, &mut standby)]);
+        set(&mut standby, 6_012_500, false, false);
+        set(&mut standby, 6_020_000, true, false);
+        set(&mut restarted, 6_040_000, true, true);
+        let mut next = lead(first.current(), 6_040_000, [(3, &mut restarted), (2, &mut standby)]);
+        let outage = ServiceOutage { from_s: 6_013, until_s: 6_020 };
+        assert_eq!(next.unstored_outages(|_| false), [outage]);
+    }
+
+    #[test]
     fn the_service_of_a_process_that_a_restart_or_a_recovery_has_ended_is_no_outage() {
         let member = RosterMember { site: "east".parse().unwrap(), live_epoch: Some(Epoch(1)) };
         let roster =

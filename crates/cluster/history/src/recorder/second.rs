@@ -97,12 +97,16 @@ impl HistoryRecorder {
 
     /// Whether a node grants licenses, or may do so.
     fn has_service(&self, span_ms: &Range<u64>, roster: &ClusterRoster) -> bool {
+        // Today's leases say nothing about the time before this node led. But a node that was killed
+        // then has left no log, and its lease has lasted about as long as those of the others.
+        let has_known_lease =
+            self.feeds.values().any(|it| it.is_known_until(span_ms.end) && it.standing.is_leased);
         self.feeds.iter().any(|(node, feed)| {
             if feed.is_known_until(span_ms.end) {
                 return feed.standing.is_serving;
             }
-            // Today's lease says nothing about the time before this node led.
-            let is_leased = roster.is_leased(*node) && span_ms.start >= self.started_ms;
+            let is_past = span_ms.start < self.started_ms;
+            let is_leased = if is_past { has_known_lease } else { roster.is_leased(*node) };
             (is_leased && feed.may_serve_in_silence())
                 || feed.has_unlogged_service_at(span_ms.start)
         })
