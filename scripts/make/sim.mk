@@ -58,7 +58,7 @@ traces: tools ## Print a digest of all that the machines do in 100 seeds of each
 
 cuts: tools ## 10,000 power cuts: each keeps another part of what was not synced
 	$(STAGE) "power cuts" env LEASEHOLD_POWER_CUTS=10000 scripts/tools/nextest --profile slow \
-		--package leasehold-storage after_a_power_cut
+		--run-ignored only --package leasehold-storage after_a_power_cut
 
 # proptest limits the values that filters reject in a whole run, so that limit grows with the cases.
 fuzz: release-tools ## Send the machines anything that a peer may send, in a release build (CASES=100000)

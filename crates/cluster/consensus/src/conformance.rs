@@ -78,6 +78,7 @@ fn the_in_memory_disk_passes_openrafts_own_tests() {
 }
 
 #[test]
+#[ignore = "computes for long: make system-test"]
 fn the_stores_pass_openrafts_own_tests() {
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)

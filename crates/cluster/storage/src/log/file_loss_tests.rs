@@ -42,6 +42,7 @@ enum FileDamage {
 }
 
 #[test]
+#[ignore = "computes for long: make system-test"]
 fn the_docs_list_the_effect_of_each_emptied_or_deleted_file() {
     let rows = FILE_PATTERNS.map(|pattern| {
         let running = describe_both_damages(|damage| outcome_while_running(pattern, damage));

@@ -115,6 +115,7 @@ impl FlusherPauseGuard {
 }
 
 #[test]
+#[ignore = "computes for long: make system-test"]
 fn after_a_power_cut_all_acknowledged_writes_are_there() {
     let cuts = std::env::var("LEASEHOLD_POWER_CUTS").map_or(CUTS, |cuts| cuts.parse().unwrap());
     for seed in 0..cuts / CUTS_PER_LOG {
