@@ -148,6 +148,9 @@ impl Grantor {
         while let Some(id) = self.tenants.permit_queue.first_overdue(now.steady) {
             let at_cap = self.lacking_caps(GrantingRight::Leased, id).find_map(|pool| {
                 let (waiter, _) = self.tenants.permit_queue.get(id)?;
+                if waiter.is_no_wait && self.are_permits_coming(pool) {
+                    return None;
+                }
                 let shortage =
                     self.tenants.permit_queue.shortage_since(pool, waiter.waiting_since)?;
                 Some(self.cap_denial(waiter, pool, shortage))
@@ -155,6 +158,18 @@ impl Grantor {
             let denial =
                 at_cap.unwrap_or_else(|| self.lease.unanswered_reason(&self.catalog, now).into());
             self.deny_permit_waiter(now, id, denial);
+        }
+    }
+
+    /// Whether only commits are missing, so that the engine of a no-wait request should try again.
+    fn are_permits_coming(&self, pool: PoolId) -> bool {
+        match self.pools.operations.last_result(&[pool]) {
+            Some(AllocationResult::Fulfilled) => true,
+            Some(AllocationResult::Recalling(permits)) => {
+                !permits.has_silent_holder
+                    && permits.in_use.saturating_add(permits.frozen) < permits.entitled
+            }
+            Some(AllocationResult::Exhausted(_) | AllocationResult::NotServed) | None => false,
         }
     }
 

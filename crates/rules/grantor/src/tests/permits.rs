@@ -1,12 +1,13 @@
 //! Tests of how a grantor gets and returns the permits of a cap while commits are slow.
 
 use leasehold_ledger::TenantCommand;
-use leasehold_ledger::command::Command;
+use leasehold_ledger::command::{AllocationAction, Command};
 use leasehold_ledger::id::{NodeId, PoolId, TenantId};
 use leasehold_ledger::policy::Policy;
 use leasehold_ledger::testing::fixture::*;
-use leasehold_messages::Recall;
+use leasehold_ledger::units::Units;
 use leasehold_messages::activity::{ActivityRequest, StaleCopy};
+use leasehold_messages::{DenialKind, Recall};
 use serde_json::json;
 
 use super::harness::*;
@@ -46,6 +47,22 @@ fn the_operation_after_a_slow_recall_asks_for_the_permit_again() {
     let mut asked: Vec<PoolId> = requests.into_iter().flat_map(|request| request.pools).collect();
     asked.sort();
     assert_eq!(asked, pools);
+}
+
+#[test]
+fn a_caller_whose_permit_lacks_only_a_commit_is_told_to_try_again() {
+    let mut node = node_with_caps_of_one();
+    let allocation = node.draw_at(2, permit_pool(&node, "cpa"), 1);
+    let ticket = node.checkout(1, &[("cpa", 1)]);
+    node.advance(1);
+    let given_back = AllocationAction::Return { allocation, units: Units::new(1).unwrap() };
+    apply_next_operation(&mut node.replica.ledger, 2, &[given_back]);
+    node.is_connected = false;
+    node.advance(60);
+    let inquiry = node.unanswered_operation();
+    node.deliver_operation(&inquiry);
+    node.advance(400);
+    assert_eq!(node.expect_denial(ticket).reason, DenialKind::NotReady);
 }
 
 #[test]
