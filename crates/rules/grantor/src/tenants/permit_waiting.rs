@@ -148,7 +148,7 @@ impl Grantor {
         while let Some(id) = self.tenants.permit_queue.first_overdue(now.steady) {
             let at_cap = self.lacking_caps(GrantingRight::Leased, id).find_map(|pool| {
                 let (waiter, _) = self.tenants.permit_queue.get(id)?;
-                if waiter.is_no_wait && self.are_permits_coming(pool) {
+                if waiter.is_no_wait && self.may_permits_come(now.steady, pool) {
                     return None;
                 }
                 let shortage =
@@ -161,9 +161,10 @@ impl Grantor {
         }
     }
 
-    /// Whether only commits are missing, so that the engine of a no-wait request should try again.
-    fn are_permits_coming(&self, pool: PoolId) -> bool {
+    /// Whether only commits or the leader's answer are missing. The engine of a no-wait request then tries again.
+    fn may_permits_come(&self, now: Moment, pool: PoolId) -> bool {
         match self.pools.operations.last_result(&[pool]) {
+            _ if self.pools.operations.is_delayed(now) => true,
             Some(AllocationResult::Fulfilled) => true,
             Some(AllocationResult::Recalling(permits)) => {
                 !permits.has_silent_holder

@@ -66,6 +66,17 @@ fn a_caller_whose_permit_lacks_only_a_commit_is_told_to_try_again() {
 }
 
 #[test]
+fn a_full_cap_that_the_leader_does_not_confirm_is_no_final_denial() {
+    let mut node = node_with_caps_of_one();
+    node.draw_at(2, permit_pool(&node, "cpa"), 1);
+    let ticket = node.checkout(1, &[("cpa", 1)]);
+    node.advance(1);
+    node.is_connected = false;
+    node.advance(450);
+    assert_eq!(node.expect_denial(ticket).reason, DenialKind::NotReady);
+}
+
+#[test]
 fn a_reclaimed_call_frees_its_permit_only_with_a_proof() {
     for is_proven in [false, true] {
         let mut node = node_with_caps_of_one();

@@ -136,7 +136,9 @@ impl OperationQueue {
 
     /// Whether the operation in flight has had no response for a whole interval between two polls.
     pub(crate) fn is_delayed(&self, now: Moment) -> bool {
-        self.in_flight.as_ref().is_some_and(|sent| now.since(sent.sent_at) >= POLL_INTERVAL_MS)
+        self.in_flight
+            .as_ref()
+            .is_some_and(|sent| now.since(sent.first_sent_at) >= POLL_INTERVAL_MS)
     }
 
     /// How long a commit takes at present. A single slow one may have waited for an election.
