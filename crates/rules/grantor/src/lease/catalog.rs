@@ -83,6 +83,11 @@ impl CatalogCache {
             || sets.any(|set| set.is_resident_backup() && set.state != SetState::Standby)
     }
 
+    pub(crate) fn has_active_backup_set(&self) -> bool {
+        let mut sets = self.catalog.sets.iter();
+        sets.any(|(_, set)| set.kind == SetKind::Backup && set.state == SetState::Active)
+    }
+
     /// The pool's set and the silence that activates it, if a node may do so today.
     pub(crate) fn local_activation_delay(&self, pool: PoolId) -> Option<(&SetName, u64)> {
         let (name, set) = self.catalog.unlimited_sets.get_key_value(&self.spec(pool)?.set)?;

@@ -11,6 +11,7 @@ use leasehold_messages::{
 };
 
 use crate::Grantor;
+use crate::lease::catalog::CatalogCache;
 use crate::lease::granting_right::GrantingRight;
 use crate::queue::wait_queue::{Waiter, WaiterId};
 use crate::tenants::TenantState;
@@ -21,6 +22,8 @@ const MAX_PERMIT_REQUESTS: usize = 192;
 /// A no-wait request is denied only if the cap is still full this long after its arrival. The
 /// permit of a call that has just ended at another node needs a commit to come back.
 const PERMIT_TRAVEL_MS: u64 = 50;
+/// The same while a backup set is active. A call that ends as it moves counts again until its check-in arrives.
+const PERMIT_TRAVEL_IN_FAILOVER_MS: u64 = 400;
 
 impl Grantor {
     /// Queues a request for its permits, or denies it if a queue is full.
@@ -134,8 +137,10 @@ impl Grantor {
             for id in self.tenants.permit_queue.no_wait_in(pool) {
                 if self.lacking_caps(GrantingRight::Leased, id).any(|lacking| lacking == pool)
                     && let Some((waiter, _)) = self.tenants.permit_queue.get(id)
-                    && let Some(shortage) =
-                        self.tenants.permit_queue.shortage_since(pool, certain_at(waiter))
+                    && let Some(shortage) = self
+                        .tenants
+                        .permit_queue
+                        .shortage_since(pool, certain_at(&self.catalog, waiter))
                 {
                     let denial = self.cap_denial(waiter, pool, shortage);
                     self.deny_permit_waiter(now, id, denial);
@@ -166,6 +171,8 @@ impl Grantor {
         match self.pools.operations.last_result(&[pool]) {
             _ if self.pools.operations.is_delayed(now) => true,
             Some(AllocationResult::Fulfilled) => true,
+            // The cap has grown by the permits of a failed node.
+            Some(AllocationResult::Recalling(_)) if self.catalog.has_active_backup_set() => true,
             Some(AllocationResult::Recalling(permits)) => {
                 !permits.has_silent_holder
                     && permits.in_use.saturating_add(permits.frozen) < permits.entitled
@@ -230,8 +237,9 @@ fn results_by_cap(
 }
 
 /// The earliest time at which a full cap denies a no-wait request.
-fn certain_at(waiter: &Waiter) -> Moment {
-    waiter.waiting_since + PERMIT_TRAVEL_MS
+fn certain_at(catalog: &CatalogCache, waiter: &Waiter) -> Moment {
+    let is_failover = catalog.has_active_backup_set();
+    waiter.waiting_since + if is_failover { PERMIT_TRAVEL_IN_FAILOVER_MS } else { PERMIT_TRAVEL_MS }
 }
 
 impl TenantState {
@@ -239,6 +247,7 @@ impl TenantState {
     /// applied, because that sends the next operation, and a poll that misses it waits for a commit.
     pub(crate) fn record_permit_results(
         &mut self,
+        catalog: &CatalogCache,
         now: Moment,
         requests: &[AllocationRequest],
         results: &[AllocationResult],
@@ -256,7 +265,7 @@ impl TenantState {
                     self.permit_queue.record_shortage(pool, breakdown);
                     let no_wait = self.permit_queue.no_wait_in(pool).into_iter();
                     let waiters = no_wait.filter_map(|id| self.permit_queue.get(id));
-                    waiters.map(|(waiter, _)| certain_at(waiter)).find(|at| *at > asked_at)
+                    waiters.map(|(waiter, _)| certain_at(catalog, waiter)).find(|at| *at > asked_at)
                 }
                 // The cap is gone, or is about to grow with a backup set.
                 AllocationResult::NotServed => {

@@ -66,6 +66,25 @@ fn a_caller_whose_permit_lacks_only_a_commit_is_told_to_try_again() {
 }
 
 #[test]
+fn in_a_failover_a_caller_waits_for_the_permit_of_a_call_that_has_just_ended() {
+    let mut node = node_with_caps_of_one();
+    let set = "spare".parse().unwrap();
+    apply_ok(&mut node.replica.ledger, &Command::Activate { set, for_ms: None, is_drill: false });
+    node.deliver_catalog();
+    node.checkout(1, &[("cpa", 1)]);
+    node.advance(10);
+    let ended = node.expect_granted(1, &[("cpa", 1)]);
+    let served = node.checkout(2, &[("cpa", 1)]);
+    node.advance(300);
+    node.checkin(&ended);
+    node.advance(150);
+    assert!(matches!(node.answer(served), Some(GrantorResponse::Granted { .. })));
+    let denied = node.checkout(3, &[("cpa", 1)]);
+    node.advance(450);
+    assert_eq!(node.expect_denial(denied).reason, DenialKind::Quota);
+}
+
+#[test]
 fn a_full_cap_that_the_leader_does_not_confirm_is_no_final_denial() {
     let mut node = node_with_caps_of_one();
     node.draw_at(2, permit_pool(&node, "cpa"), 1);
@@ -132,7 +151,8 @@ fn node_with_caps_of_one() -> GrantorFixture {
 }
 
 fn node_with_strict_or_soft_caps(is_soft: bool) -> GrantorFixture {
-    let sets = vec![production_set("all", &[("cpa", 9), ("tts", 9)])];
+    let set = |name| production_set(name, &[("cpa", 9), ("tts", 9)]);
+    let sets = vec![set("all"), backup_for("north", set("spare"))];
     let mut node = GrantorFixture::without_lease(sets);
     let mut ledger = node.replica.ledger.clone();
     let tenants = json!({"default": {"cap": {"cpa": 1, "tts": 1}}});

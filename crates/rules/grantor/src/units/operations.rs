@@ -282,7 +282,12 @@ impl Grantor {
                 self.calls.apply_live_epochs(&view.live_epochs);
                 let reclaims = self.apply_outcomes(now, &operation.actions, &outcomes);
                 self.pools.operations.record_results(now.steady, &operation.requests, &results);
-                self.tenants.record_permit_results(now.steady, &operation.requests, &results);
+                self.tenants.record_permit_results(
+                    &self.catalog,
+                    now.steady,
+                    &operation.requests,
+                    &results,
+                );
                 self.on_view(now, &view);
                 // A takeover fails if its units did not arrive with this view.
                 self.end_moves_without_units(now, &reclaims);
@@ -294,7 +299,12 @@ impl Grantor {
             Some(OperationResponse::InquiryAnswered { results, view }) => {
                 let Some(operation) = self.pools.operations.take_answered() else { return };
                 self.pools.operations.record_results(now.steady, &operation.requests, &results);
-                self.tenants.record_permit_results(now.steady, &operation.requests, &results);
+                self.tenants.record_permit_results(
+                    &self.catalog,
+                    now.steady,
+                    &operation.requests,
+                    &results,
+                );
                 if results.contains(&AllocationResult::Fulfilled) {
                     // Units are available again, so draw them with an operation at once.
                     self.pools.operations.poll_now(now.steady);
