@@ -44,6 +44,7 @@ mod policy_effects;
 mod preview;
 mod print;
 mod profile;
+mod receipt;
 mod reconcile;
 mod recover;
 #[cfg(test)]
