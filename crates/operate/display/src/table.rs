@@ -1,6 +1,45 @@
 //! Plain-text tables for a terminal, built with `comfy_table`.
 
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
+pub use leasehold_pages::{Cell, Column};
+
+/// A table that only a terminal shows.
+pub fn format_rows<R: Into<Vec<Cell>>>(
+    columns: &[Column<'_>],
+    rows: impl IntoIterator<Item = R>,
+) -> String {
+    format_table(&leasehold_pages::Table::new("", columns, rows))
+}
+
+/// A page's table for a terminal, with its labels in capitals.
+#[must_use]
+pub fn format_table(table: &leasehold_pages::Table) -> String {
+    render_table(&lay_out(table))
+}
+
+/// Like [`format_rows`], but wraps the text of cells if the table is wider than `width`.
+pub fn format_rows_within<R: Into<Vec<Cell>>>(
+    width: usize,
+    columns: &[Column<'_>],
+    rows: impl IntoIterator<Item = R>,
+) -> String {
+    render_table_within(lay_out(&leasehold_pages::Table::new("", columns, rows)), width)
+}
+
+/// No lines are ruled. Two spaces separate the columns, which suits both `awk` and people.
+fn lay_out(table: &leasehold_pages::Table) -> Table {
+    let mut layout = Table::new();
+    layout.load_style(presets::NOTHING);
+    layout.set_header(table.labels().map(|(label, _)| label.to_uppercase()));
+    for (column, (_, is_numeric)) in layout.column_iter_mut().zip(table.labels()) {
+        column.set_padding((0, 2));
+        if is_numeric {
+            column.set_cell_alignment(CellAlignment::Right);
+        }
+    }
+    layout.add_rows(table.rows.iter().map(|row| row.iter().map(Cell::plain_text)));
+    layout
+}
 
 /// Makes a table without ruled lines. Two spaces separate the columns, which suits both `awk` and
 /// people. `right_aligned` lists the headers of the columns that are aligned to the right.

@@ -10,7 +10,7 @@ mod view;
 
 pub use query::{PageQuery, build_url, relative};
 pub use view::{
-    Block, Button, Cell, ConcernView, Form, FormField, Headline, HtmlDocument, Icon, Input,
+    Block, Button, Cell, Column, ConcernView, Form, FormField, Headline, HtmlDocument, Icon, Input,
     LiveFragment, LiveUpdates, MenuGroup, Page, PageFrame, Prose, ROWS_PER_PAGE, Section, Table,
     Tone, chart, incident, map, matrix,
 };

@@ -278,6 +278,13 @@ impl Ledger {
         self.nodes.get(&node)
     }
 
+    /// What people call a node: its name, or its id if it is unknown or was given no name.
+    #[must_use]
+    pub fn node_name(&self, node: NodeId) -> String {
+        let name = self.node(node).map(|record| &record.name).filter(|name| **name != node.into());
+        name.map_or_else(|| node.to_string(), ToString::to_string)
+    }
+
     /// A member's newest lease, even if it has ended.
     pub fn lease(&self, node: NodeId) -> Option<&LeaseRecord> {
         self.nodes.get(&node)?.lease.as_ref()

@@ -8,6 +8,7 @@
 //! phone call that uses such units.
 
 use leasehold_display::format_count;
+use leasehold_pages::Column::{Number, Text};
 use leasehold_pages::{Block, Button, Cell, Form, FormField, Input, Page, Section, Table, Tone};
 use leasehold_wire::v1;
 use tonic::Status;
@@ -173,7 +174,7 @@ fn preview_blocks(context: &PageContext, preview: &v1::Preview) -> Vec<Block> {
                 Cell::from(row.after).with_tone(tone),
             ]
         });
-        let headers = ["Site", "Feature", "#Units now", "#Afterwards"];
+        let headers = [Text("Site"), Text("Feature"), Number("Units now"), Number("Afterwards")];
         blocks.push(preview_table(context, Table::new("capacities", &headers, rows)));
     }
     if !preview.differences.is_empty() {
@@ -187,7 +188,11 @@ fn preview_blocks(context: &PageContext, preview: &v1::Preview) -> Vec<Block> {
         });
         blocks.push(preview_table(
             context,
-            Table::new("differences", &["Of", "What", "Now", "Afterwards"], rows),
+            Table::new(
+                "differences",
+                &[Text("Of"), Text("What"), Text("Now"), Text("Afterwards")],
+                rows,
+            ),
         ));
     }
     if preview.omitted > 0 {
@@ -211,7 +216,7 @@ async fn open_outage_blocks(context: &PageContext, up_to: u64) -> Result<Vec<Blo
             seconds_cell(outage.until_unix_s.abs_diff(outage.from_unix_s)),
         ]
     });
-    let table = Table::new("outages", &["Outage", "From", "#No service"], rows)
+    let table = Table::new("outages", &[Text("Outage"), Text("From"), Number("No service")], rows)
         .with_empty_text("These outages are acknowledged already.");
     Ok(vec![preview_table(context, table)])
 }

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use leasehold_display::{
     UNLISTED_CALLS_NOTE, format_list, format_rough_duration, ms_since, to_sentence,
 };
+use leasehold_pages::Column::{MinorNumber, MinorText, Number, Text};
 use leasehold_pages::{Block, Button, Cell, Table, Tone};
 use leasehold_wire::v1;
 use tonic::Status;
@@ -46,7 +47,13 @@ pub(super) async fn blocks(
     let units = clients.iter().map(|(_, totals)| totals.units).fold(0, u64::saturating_add);
     let table = Table::without_rows(
         "clients",
-        &["Client", "#Units", "Features", "~Served at", "~#Oldest call"],
+        &[
+            Text("Client"),
+            Number("Units"),
+            Text("Features"),
+            MinorText("Served at"),
+            MinorNumber("Oldest call"),
+        ],
     )
     .with_empty_text("No such client holds a license.")
     .fill_page(&clients, |(name, totals)| client_row(context, name, totals), &context.query);

@@ -7,6 +7,7 @@ use leasehold_display::{
     describe_dry_run_denial, describe_dry_run_tenant, describe_expectation, describe_last_answer,
     describe_obstacle, format_list, is_intended_denial, is_lost_call, reason_name, to_sentence,
 };
+use leasehold_pages::Column::{MinorNumber, MinorText, Number, Text};
 use leasehold_pages::{Block, Cell, ConcernView, FormField, Input, Page, Section, Table, Tone};
 use leasehold_wire::v1::{self, DeniedCaller};
 use tonic::Status;
@@ -77,9 +78,16 @@ async fn explain_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
             ]
         })
     });
-    // `#` marks a numeric column. Frozen units belonged to a failed node, and are not free yet.
-    let headers =
-        ["Site", "Set", "~#Entitled", "~#In use", "#Free", "~#Frozen", "Serves the engine"];
+    // Frozen units belonged to a failed node, and are not free yet.
+    let headers = [
+        Text("Site"),
+        Text("Set"),
+        MinorNumber("Entitled"),
+        MinorNumber("In use"),
+        Number("Free"),
+        MinorNumber("Frozen"),
+        Text("Serves the engine"),
+    ];
     let sets =
         Table::new("sets", &headers, rows).with_empty_text("No license set has this feature.");
     let mut blocks = Vec::from_iter(context.silent_nodes_notice(&response.silent_nodes));
@@ -138,8 +146,16 @@ async fn list_sections(context: &PageContext) -> Result<Vec<Section>, Status> {
     let (lost, ended): (Vec<_>, Vec<_>) =
         response.lost_calls.iter().rev().partition(|call| is_lost_call(call));
     let rows = response.denials.iter().rev().map(|denied| denial_row(context, denied));
-    let headers =
-        ["Time", "Client", "~Address", "Wanted", "Reason", "~#In use then", "~Node", "The caller"];
+    let headers = [
+        Text("Time"),
+        Text("Client"),
+        MinorText("Address"),
+        Text("Wanted"),
+        Text("Reason"),
+        MinorNumber("In use then"),
+        MinorText("Node"),
+        Text("The caller"),
+    ];
     let tenants = response.denials.iter().rev().map(|denied| &denied.tenant);
     let denials = with_tenant_column(Table::new("denials", &headers, rows), 2, tenants)
         .with_empty_text("The nodes know of no such denial since they started.")
@@ -170,7 +186,14 @@ fn calls_table(
         let [time, client, address, held, reason, _, node, _] = denial_row(context, call);
         [time, client, address, held, reason.with_tone(tone), node]
     });
-    let headers = ["Time", "Client", "~Address", "Held", "Reason", "~Node"];
+    let headers = [
+        Text("Time"),
+        Text("Client"),
+        MinorText("Address"),
+        Text("Held"),
+        Text("Reason"),
+        MinorText("Node"),
+    ];
     let tenants = calls.iter().map(|call| &call.tenant);
     let table = with_tenant_column(Table::new(id, &headers, rows), 2, tenants)
         .with_empty_text("The nodes know of no such call since they started.");

@@ -4,6 +4,7 @@
 
 use leasehold_display::{format_engine_instance, format_rough_duration, ms_since};
 use leasehold_health::rejection_advice;
+use leasehold_pages::Column::{MinorNumber, MinorText, Number, Text};
 use leasehold_pages::{Block, Cell, FormField, Input, Page, ROWS_PER_PAGE, Section, Table};
 use leasehold_wire::v1;
 use tonic::Status;
@@ -100,18 +101,18 @@ pub(super) async fn fetch_holders(
                 .into(),
         ]
     });
-    // `#` marks a numeric column. A checkout is one grant of units to a client.
+    // A checkout is one grant of units to a client.
     let headers = [
-        "Client",
-        "Address",
-        "~SDK",
-        "~Process",
-        "Feature",
-        "~Site",
-        "~Node",
-        "#Units",
-        "~#Checkouts",
-        "~#Oldest call",
+        Text("Client"),
+        Text("Address"),
+        MinorText("SDK"),
+        MinorText("Process"),
+        Text("Feature"),
+        MinorText("Site"),
+        MinorText("Node"),
+        Number("Units"),
+        MinorNumber("Checkouts"),
+        MinorNumber("Oldest call"),
     ];
     let total_rows = usize::try_from(response.count).unwrap_or(usize::MAX);
     let table =
@@ -141,7 +142,11 @@ fn rejections_table(context: &PageContext) -> Block {
             ]
         })
     });
-    let table = Table::new("rejections", &["From", "Node", "#Times", "Why", "What to do"], rows);
+    let table = Table::new(
+        "rejections",
+        &[Text("From"), Text("Node"), Number("Times"), Text("Why"), Text("What to do")],
+        rows,
+    );
     Block::Table(
         table
             .with_empty_text("No node has rejected an engine in the last minute.")

@@ -4,6 +4,7 @@
 use leasehold_display::{
     audit_user_label, describe_audit_action, describe_audit_result, describe_event,
 };
+use leasehold_pages::Column::Text;
 use leasehold_pages::{Block, Cell, Page, Table, Tone};
 use leasehold_wire::v1::{self, AuditResult};
 use tonic::Status;
@@ -37,7 +38,7 @@ pub(super) fn events_table<'a>(
         };
         [context.time_cell(event.unix_ms), what]
     });
-    let table = Table::new("events", &["Time", "What happened"], rows);
+    let table = Table::new("events", &[Text("Time"), Text("What happened")], rows);
     Block::Table(table.apply_query(&context.query))
 }
 
@@ -96,7 +97,7 @@ async fn audit_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
             Cell::prose(describe_audit_result(entry)).with_tone(tone),
         ]
     });
-    let headers = ["Time", "Who", "Action", "Result"];
+    let headers = [Text("Time"), Text("Who"), Text("Action"), Text("Result")];
     let table = Table::new("entries", &headers, rows).apply_query(&context.query);
     let blocks = [Block::Table(table), Block::command("audit --limit 1000")];
     Ok(context.silent_nodes_notice(&response.silent_nodes).into_iter().chain(blocks).collect())

@@ -12,6 +12,7 @@ use leasehold_display::{
     format_rough_duration, history_lost_calls, history_went_without, ms_since,
 };
 use leasehold_health::FeatureAvailability;
+use leasehold_pages::Column::{MinorNumber, MinorText, Number, Text};
 use leasehold_pages::{Block, Button, Cell, Page, Section, Table, Tone, build_url};
 use leasehold_wire::v1::{self, HistoryDetail};
 use tonic::Status;
@@ -54,16 +55,15 @@ fn feature_row((name, availability): &(&String, &FeatureAvailability)) -> Vec<Ce
 }
 
 fn empty_table() -> Table {
-    // `#` marks a numeric column.
     let headers = [
-        "Feature",
-        "~#Taken",
-        "#Entitled",
-        "#In use",
-        "#Free",
-        "~#Frozen",
-        "~#Waiting",
-        "~#On standby",
+        Text("Feature"),
+        MinorNumber("Taken"),
+        Number("Entitled"),
+        Number("In use"),
+        Number("Free"),
+        MinorNumber("Frozen"),
+        MinorNumber("Waiting"),
+        MinorNumber("On standby"),
     ];
     Table::without_rows("features", &headers).with_empty_text("No entitlement is installed.")
 }
@@ -85,7 +85,7 @@ async fn with_last_day_peaks(context: &PageContext, mut table: Table) -> Block {
         FeatureHistory::fetch_steps(context, &names, LAST_DAY, 24, HistoryDetail::Unspecified)
             .await;
     let history = history.unwrap_or_default();
-    table.add_column("~Peak in 24 hours", |row| {
+    table.add_column(MinorText("Peak in 24 hours"), |row| {
         let rows = history.feature_rows(&row[0].text);
         let peak = rows.iter().filter_map(|row| row.used).map(|used| used.peak).max();
         let entitled =
@@ -164,15 +164,15 @@ fn pools_table(context: &PageContext, feature: &str) -> Block {
         ]
     });
     let headers = [
-        "Set",
-        "State",
-        "#Entitled",
-        "#In use",
-        "~#Free at nodes",
-        "~#Free at no node",
-        "~#Frozen",
-        "~#Held back",
-        "Change",
+        Text("Set"),
+        Text("State"),
+        Number("Entitled"),
+        Number("In use"),
+        MinorNumber("Free at nodes"),
+        MinorNumber("Free at no node"),
+        MinorNumber("Frozen"),
+        MinorNumber("Held back"),
+        Text("Change"),
     ];
     Block::Table(Table::new("sets", &headers, rows).apply_query(&context.query))
 }
@@ -218,7 +218,8 @@ holder.client.clone() } else { format!("{} at {}", holder.client, holder.address
             node_totals.clients.into(),
         ]
     });
-    let headers = ["Node", "Site", "#Units", "#Checkouts", "#Clients"];
+    let headers =
+        [Text("Node"), Text("Site"), Number("Units"), Number("Checkouts"), Number("Clients")];
     let by_node = Table::new("nodes", &headers, rows)
         .with_empty_text("No unit is in use.")
         .apply_query(&context.query);

@@ -7,6 +7,7 @@ use std::fmt::{self, Display};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use leasehold_display::describe_event;
+use leasehold_pages::Column::{Number, Text};
 use leasehold_pages::{Block, ROWS_PER_PAGE, Table};
 use leasehold_wire::v1::{self, HistoryDetail, HistoryStep};
 use tonic::Status;
@@ -270,7 +271,7 @@ impl FeatureHistory {
                 seconds_cell(outage.until_unix_s.abs_diff(outage.from_unix_s)).warn_if_any(),
             ]
         });
-        let table = Table::new("outages", &["Outage from", "#No service"], rows);
+        let table = Table::new("outages", &[Text("Outage from"), Number("No service")], rows);
         (!self.outages.is_empty()).then(|| Block::Table(table.apply_query(&context.query)))
     }
 

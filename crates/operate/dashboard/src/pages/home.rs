@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 
 use leasehold_display::describe_caller_window;
 use leasehold_health::{ClusterOverview, Subject, outage_concerns};
+use leasehold_pages::Column::{MinorNumber, Number, Text};
 use leasehold_pages::incident::{IncidentView, Incidents};
 use leasehold_pages::{Block, Button, Cell, Page, Section, Table};
 use leasehold_wire::v1::{self, HistoryDetail};
@@ -112,8 +113,11 @@ fn free_license_blocks(context: &PageContext) -> Vec<Block> {
     let rows = features.iter().take(MAX_FEATURES_SHOWN).map(|(name, units)| {
         [feature_cell(name), units.entitled.into(), units.in_use.into(), features::free_cell(units)]
     });
-    let table =
-        Table::new("features", &["Tightest features", "~#Entitled", "#In use", "#Free"], rows);
+    let table = Table::new(
+        "features",
+        &[Text("Tightest features"), MinorNumber("Entitled"), Number("In use"), Number("Free")],
+        rows,
+    );
     let mut blocks = vec![Block::Table(table.with_empty_text("No entitlement is installed."))];
     if features.len() > MAX_FEATURES_SHOWN {
         blocks.push(Block::Buttons(vec![Button::link(

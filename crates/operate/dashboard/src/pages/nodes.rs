@@ -10,6 +10,7 @@ use leasehold_display::{
     node_role_label,
 };
 use leasehold_health::{SLOW_SYNC_US, node_concerns};
+use leasehold_pages::Column::{MinorNumber, MinorText, Number, Text};
 use leasehold_pages::{Block, Cell, Page, Section, Table, Tone};
 use leasehold_wire::v1::{self, LeaseState};
 
@@ -34,18 +35,17 @@ pub(super) fn list_page(context: &PageContext) -> Page {
             or_dash(&node.software_version),
         ]
     });
-    // `#` marks a numeric column.
     let headers = [
-        "Node",
-        "Site",
-        "State",
-        "~Role",
-        "~#Last heard",
-        "#Checkouts",
-        "~#Units in use",
-        "~#Frozen",
-        "~#Disk sync",
-        "~Version",
+        Text("Node"),
+        Text("Site"),
+        Text("State"),
+        MinorText("Role"),
+        MinorNumber("Last heard"),
+        Number("Checkouts"),
+        MinorNumber("Units in use"),
+        MinorNumber("Frozen"),
+        MinorNumber("Disk sync"),
+        MinorText("Version"),
     ];
     let nodes = Block::Table(Table::new("nodes", &headers, rows).apply_query(&context.query));
     let sections = [
@@ -74,7 +74,8 @@ fn sites_table(context: &PageContext) -> Block {
             Cell::buttons([context.action_button(&action)]),
         ]
     });
-    let headers = ["Site", "State", "#Nodes up", "~#Checkouts", "Change"];
+    let headers =
+        [Text("Site"), Text("State"), Number("Nodes up"), MinorNumber("Checkouts"), Text("Change")];
     Block::Table(Table::new("sites", &headers, rows).apply_query(&context.query))
 }
 

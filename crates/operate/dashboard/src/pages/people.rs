@@ -1,6 +1,7 @@
 //! The page "People": who is signed in, which links are unused, and the form with which an
 //! administrator invites a person or a wall screen.
 
+use leasehold_pages::Column::{Number, Text};
 use leasehold_pages::{Block, Button, Cell, FormField, Input, Page, Section, Table, Tone};
 use leasehold_sessions::format_remaining;
 use leasehold_wire::v1;
@@ -135,9 +136,17 @@ fn sessions_table(context: &PageContext, sessions: &[v1::DashboardSession]) -> B
         row.extend(may_revoke.then(|| Cell::buttons([context.action_button(&action)])));
         row
     });
-    let mut headers =
-        vec!["Number", "Who", "Role", "State", "From", "#Signed in", "#Last used", "#Ends in"];
-    headers.extend(may_revoke.then_some("Change"));
+    let mut headers = vec![
+        Text("Number"),
+        Text("Who"),
+        Text("Role"),
+        Text("State"),
+        Text("From"),
+        Number("Signed in"),
+        Number("Last used"),
+        Number("Ends in"),
+    ];
+    headers.extend(may_revoke.then_some(Text("Change")));
     let table = Table::new("sessions", &headers, rows).with_empty_text("There are no sessions.");
     Block::Table(table.apply_query(&context.query))
 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::mem::take;
 
+use leasehold_pages::Column::{Number, Text};
 use leasehold_pages::{Block, Cell, PageQuery, Table};
 use leasehold_types::exchange::{Report, ReportedNode};
 use serde_json::{Value, json};
@@ -70,7 +71,14 @@ fn usage_table(report: &Report) -> Table {
             ]
         })
     });
-    let headers = ["Feature", "Kind", "Period", "#Recognitions", "#Syntheses", "#CPA results"];
+    let headers = [
+        Text("Feature"),
+        Text("Kind"),
+        Text("Period"),
+        Number("Recognitions"),
+        Number("Syntheses"),
+        Number("CPA results"),
+    ];
     Table::new("counts", &headers, rows).with_empty_text("The report has no usage.")
 }
 
@@ -81,7 +89,7 @@ fn machines_table(nodes: &[ReportedNode]) -> Table {
         *counts.entry(describe_value(&json!(node))).or_default() += 1;
     }
     let rows = counts.into_iter().map(|(machine, count)| [Cell::from(count), machine.into()]);
-    Table::new("machines", &["Nodes", "Machine and software"], rows)
+    Table::new("machines", &[Text("Nodes"), Text("Machine and software")], rows)
         .with_empty_text("The report describes no machine.")
 }
 
@@ -100,7 +108,7 @@ fn other_fields_table(report: &Value) -> Table {
             if text.is_empty() { "none".into() } else { text.into() },
         ]
     });
-    Table::new("fields", &["Field", "Meaning", "Value"], rows)
+    Table::new("fields", &[Text("Field"), Text("Meaning"), Text("Value")], rows)
 }
 
 /// For example, `{"active_seconds":7,"set":"dr"}` becomes `active seconds: 7, set: dr`.

@@ -9,6 +9,7 @@ use leasehold_display::{
     UNLIMITED_AUTONOMY_MS, describe_burst_limit, describe_drain, format_duration, format_list,
     format_rough_duration, is_site_fenced, outside_term_name, set_kind_label, set_state_label,
 };
+use leasehold_pages::Column::{MinorText, Number, Text};
 use leasehold_pages::{Block, Cell, FormField, Input, Page, Section, Table, Tone};
 use leasehold_wire::v1::{self, SetKind, SetState};
 use tonic::Status;
@@ -60,7 +61,13 @@ fn backup_sets_table(context: &PageContext) -> Block {
     });
     let table = Table::new(
         "backups",
-        &["Set", "State", "~Covers", "Why, and what comes next", "Change"],
+        &[
+            Text("Set"),
+            Text("State"),
+            MinorText("Covers"),
+            Text("Why, and what comes next"),
+            Text("Change"),
+        ],
         rows,
     );
     Block::Table(
@@ -153,10 +160,18 @@ async fn all_sets_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
             format_list(features).into(),
         ]
     });
-    // `#` marks a numeric column. The home is the site that a set is meant for. The autonomy is how
+    // The home is the site that a set is meant for. The autonomy is how
     // long that site may keep granting the set's units while it is isolated.
-    let headers =
-        ["Set", "Kind", "State", "Home", "#Autonomy", "Contract ends", "Maintenance ends", "Units"];
+    let headers = [
+        Text("Set"),
+        Text("Kind"),
+        Text("State"),
+        Text("Home"),
+        Number("Autonomy"),
+        Text("Contract ends"),
+        Text("Maintenance ends"),
+        Text("Units"),
+    ];
     let table = Table::new("sets", &headers, rows).with_empty_text("No entitlement is installed.");
     let mut blocks = vec![Block::Table(table.apply_query(&context.query))];
     if sets.iter().any(|set| set.kind() == SetKind::Burst) {
@@ -180,7 +195,13 @@ fn burst_blocks(context: &PageContext, sets: &[v1::LicenseSet]) -> [Block; 2] {
     });
     let table = Table::new(
         "burst",
-        &["Burst set", "Limit", "Feature", "#Unit-seconds this month", "#Peak"],
+        &[
+            Text("Burst set"),
+            Text("Limit"),
+            Text("Feature"),
+            Number("Unit-seconds this month"),
+            Number("Peak"),
+        ],
         rows,
     );
     let note = "The vendor bills this use above the bought units. To limit it, run `leasehold set place SET --limit UNITS`.";
@@ -201,7 +222,11 @@ fn episodes_table(context: &PageContext) -> Block {
             or_dash(&format_list(peak_units)),
         ]
     });
-    let table = Table::new("periods", &["Set", "#Began", "#Lasted", "Drill", "Most units"], rows);
+    let table = Table::new(
+        "periods",
+        &[Text("Set"), Number("Began"), Number("Lasted"), Text("Drill"), Text("Most units")],
+        rows,
+    );
     Block::Table(
         table.with_empty_text("No leader has recorded such a time.").apply_query(&context.query),
     )

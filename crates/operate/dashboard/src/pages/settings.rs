@@ -2,6 +2,7 @@
 //! node's certificates and configuration. It is read-only.
 
 use leasehold_display::ms_since;
+use leasehold_pages::Column::{Number, Text};
 use leasehold_pages::{Block, Cell, Page, Section, Table, Tone};
 use leasehold_wire::v1;
 
@@ -53,8 +54,8 @@ fn timings_blocks(context: &PageContext) -> [Block; 2] {
         ]
     });
     let rows = rows.map(|(name, value, meaning)| [name.into(), value.into(), meaning.into()]);
-    // `#` marks a numeric column. `Block::command` shows the equivalent `leasehold` command.
-    let table = Table::new("timings", &["Timing", "#Value", "Meaning"], rows);
+    // `Block::command` shows the equivalent `leasehold` command.
+    let table = Table::new("timings", &[Text("Timing"), Number("Value"), Text("Meaning")], rows);
     [Block::Table(table), Block::command("cluster timings")]
 }
 
@@ -70,7 +71,11 @@ fn certificate_blocks(context: &PageContext, certificates: &[v1::CertificateInUs
         };
         [Cell::pill(state, tone), context.time_cell(expires_unix_ms), (&certificate.file).into()]
     });
-    let table = Table::new("certificates", &["State", "It or its authority expires", "File"], rows);
+    let table = Table::new(
+        "certificates",
+        &[Text("State"), Text("It or its authority expires"), Text("File")],
+        rows,
+    );
     let text = "To renew a certificate, replace its file and its key. The node loads them within seconds, \
                 and this table then shows the new date.";
     [Block::Table(table.with_empty_text("This node uses no certificate.")), Block::text(text)]

@@ -13,6 +13,7 @@ use leasehold_display::{
     format_enum_name, format_rough_duration, format_tenths, history_lost_calls,
     history_went_without,
 };
+use leasehold_pages::Column::{self, Number, Text};
 use leasehold_pages::{Block, Button, Cell, Form, Page, Section, Table, build_url};
 use leasehold_wire::v1::{self, HistoryStep};
 use tonic::Status;
@@ -95,7 +96,7 @@ async fn all_features_usage(context: &PageContext, period: Period) -> Result<Vec
         if is_licensed { cell } else { cell.with_detail("not licensed today") }
     };
     let names = features_of_period(context, period).await?;
-    let table = Table::without_rows("features", &["Feature"]);
+    let table = Table::without_rows("features", &[Text("Feature")]);
     let table = table.with_page_size(period.max_features(names.len()));
     let mut table = table.fill_page(&names, |name| [link(name)], &context.query);
     let mut features: Vec<String> = table.rows.iter().map(|row| row[0].text.clone()).collect();
@@ -108,7 +109,7 @@ async fn all_features_usage(context: &PageContext, period: Period) -> Result<Vec
         Some((name.clone(), usage_cells(&context.overview.time_zone, total(name)?)))
     });
     let cells: BTreeMap<String, _> = cells.collect();
-    for (column, header) in USAGE_COLUMNS.iter().enumerate() {
+    for (column, header) in USAGE_COLUMNS.into_iter().enumerate() {
         table.add_column(header, |row| {
             cells.get(&row[0].text).map(|cells| cells[column].clone()).into()
         });
@@ -146,7 +147,7 @@ async fn feature_usage(
     let to_row = |row: &&v1::HistoryRow| {
         [vec![minute_cell(zone, row.from_unix_s)], usage_cells(zone, row).into()].concat()
     };
-    let steps = Table::without_rows("steps", &[&["From"], &USAGE_COLUMNS[..]].concat())
+    let steps = Table::without_rows("steps", &[&[Text("From")], &USAGE_COLUMNS[..]].concat())
         .with_empty_text("Nothing is known of this time.")
         .fill_page(&Vec::from_iter(known_rows), to_row, &context.query);
     let mut blocks = vec![Block::Table(steps)];
@@ -180,7 +181,7 @@ async fn site_blocks(
     let by_site = FeatureHistory::fetch(context, request).await?;
     let rows = by_site.feature_rows(feature).iter();
     let rows = rows.map(|row| [vec![(&row.site).into()], usage_cells(zone, row).into()].concat());
-    let sites = Table::new("sites", &[&["Site"], &USAGE_COLUMNS[..]].concat(), rows)
+    let sites = Table::new("sites", &[&[Text("Site")], &USAGE_COLUMNS[..]].concat(), rows)
         .with_empty_text("Nothing is known of any site.");
     let table = Block::Table(sites.apply_query(&context.query));
     Ok(vec![table])
@@ -201,16 +202,16 @@ fn has_data(row: &v1::HistoryRow) -> bool {
         || row.without_service_s.is_some_and(|seconds| seconds > 0)
 }
 
-/// The headers for [`usage_cells`]. `#` marks a numeric column.
-const USAGE_COLUMNS: [&str; 8] = [
-    "#Peak",
-    "Peak at",
-    "#Average",
-    "#Most waiting",
-    "#Lost calls",
-    "#Went without",
-    "#No service",
-    "#Time known",
+/// The headers for [`usage_cells`].
+const USAGE_COLUMNS: [Column<'_>; 8] = [
+    Number("Peak"),
+    Text("Peak at"),
+    Number("Average"),
+    Number("Most waiting"),
+    Number("Lost calls"),
+    Number("Went without"),
+    Number("No service"),
+    Number("Time known"),
 ];
 
 fn usage_cells(zone: &TimeZone, row: &v1::HistoryRow) -> [Cell; USAGE_COLUMNS.len()] {
@@ -253,8 +254,15 @@ async fn billed_usage_blocks(context: &PageContext) -> Result<Vec<Block>, Status
             ]
         })
     });
-    let headers =
-        ["Feature", "Kind of set", "Counter", "#Counted", "#Reported", "#Acknowledged", "Totals"];
+    let headers = [
+        Text("Feature"),
+        Text("Kind of set"),
+        Text("Counter"),
+        Number("Counted"),
+        Number("Reported"),
+        Number("Acknowledged"),
+        Text("Totals"),
+    ];
     let table = Table::new("totals", &headers, rows)
         .with_empty_text("Nothing was used yet.")
         .apply_query(&context.query);
@@ -280,8 +288,14 @@ fn burst_table(context: &PageContext, months: &[v1::BurstUse]) -> Block {
             used.peak_sum.into(),
         ]
     });
-    let headers =
-        ["Month", "Burst set", "Feature", "#Unit-seconds", "#Peak", "#Sum of daily peaks"];
+    let headers = [
+        Text("Month"),
+        Text("Burst set"),
+        Text("Feature"),
+        Number("Unit-seconds"),
+        Number("Peak"),
+        Number("Sum of daily peaks"),
+    ];
     Block::Table(Table::new("burst", &headers, rows).apply_query(&context.query))
 }
 

@@ -5,6 +5,7 @@
 //! too long. The page shows the entitlement, the state of that contact, and the exact report.
 
 use leasehold_display::{contact_state_label, format_count, format_list, format_rough_duration};
+use leasehold_pages::Column::{Number, Text};
 use leasehold_pages::{Block, Button, Cell, Form, FormField, Input, Page, Section, Table, Tone};
 use leasehold_types::exchange::Report;
 use leasehold_wire::v1::{self, ContactState};
@@ -110,8 +111,11 @@ fn contact_blocks(context: &PageContext) -> Vec<Block> {
             or_dash(&format_list(failures)),
         ]
     });
-    // `#` marks a numeric column.
-    let table = Table::new("exchanges", &["Time", "#Report", "Result", "What failed"], rows);
+    let table = Table::new(
+        "exchanges",
+        &[Text("Time"), Number("Report"), Text("Result"), Text("What failed")],
+        rows,
+    );
     let table = table.with_empty_text("No report was sent yet.").apply_query(&context.query);
     let send_button = (!cloud.urls.is_empty())
         .then(|| Block::Buttons(vec![context.action_button(&OperatorAction::SyncWithVendor)]));

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 
 use leasehold_display::format_duration;
 use leasehold_health::stop_verdict;
+use leasehold_pages::Column::{Number, Text};
 use leasehold_pages::{Block, Cell, ROWS_PER_PAGE, Table, Tone};
 use leasehold_wire::v1;
 
@@ -47,7 +48,13 @@ pub(super) fn what_if_blocks(
             uncovered,
         ]
     });
-    let headers = ["Feature", "#In calls", "#Free elsewhere", "#In backup sets", "#Not covered"];
+    let headers = [
+        Text("Feature"),
+        Number("In calls"),
+        Number("Free elsewhere"),
+        Number("In backup sets"),
+        Number("Not covered"),
+    ];
     let table = Table::new("losses", &headers, rows).with_empty_text("No call runs there.");
     let verdict = stop_verdict(&format!("site {site}"), response);
     let verdict = Block::notice(tone(verdict.grade), context.sentence(&verdict.sentence));

@@ -19,7 +19,7 @@ use chart::Chart;
 use jiff::Timestamp;
 pub use menu::{Icon, MenuGroup};
 pub use prose::Prose;
-pub use table::{ROWS_PER_PAGE, Table};
+pub use table::{Column, ROWS_PER_PAGE, Table};
 
 #[derive(Debug, Default)]
 pub struct Page {
@@ -402,6 +402,8 @@ const TIGHT_PERCENT: u64 = 90;
 const MAX_FIGURE_BYTES: usize = 14;
 const MAX_UNBROKEN_BYTES: usize = 24;
 
+const UNKNOWN: &str = "–";
+
 impl Cell {
     /// A text that is sorted as a number, such as a duration.
     pub fn with_sort_key(text: impl Into<String>, number: u64) -> Self {
@@ -447,7 +449,7 @@ impl Cell {
     }
 
     pub fn unknown() -> Self {
-        "–".into()
+        UNKNOWN.into()
     }
 
     pub fn buttons(buttons: impl IntoIterator<Item = Button>) -> Self {
@@ -480,6 +482,11 @@ impl Cell {
 
     pub fn with_detail(self, detail: impl Into<String>) -> Self {
         Self { detail: Some(detail.into()), ..self }
+    }
+
+    /// The cell as a terminal shows it, without its detail.
+    pub fn plain_text(&self) -> &str {
+        if self.text == UNKNOWN { "-" } else { &self.text }
     }
 
     fn is_pill(&self) -> bool {

@@ -28,11 +28,19 @@ pub struct Table {
     page_size: usize,
 }
 
+/// A column and its label. Numbers are aligned to the right, and a phone omits minor columns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Column<'a> {
+    Text(&'a str),
+    Number(&'a str),
+    MinorText(&'a str),
+    MinorNumber(&'a str),
+}
+
 #[derive(Debug)]
 pub(super) struct ColumnHeader {
     pub(super) label: String,
     pub(super) is_numeric: bool,
-    /// A phone omits the column.
     pub(super) is_minor: bool,
     /// The link that sorts by this column.
     pub(super) href: Option<String>,
@@ -49,14 +57,13 @@ pub(super) struct Pagination {
 }
 
 impl Table {
-    /// A table that shows all its rows. A header that begins with `#` marks a numeric column. A `~`
-    /// before that marks a column that phones omit.
+    /// A table that shows all its rows.
     pub fn new<R: Into<Vec<Cell>>>(
         name: &'static str,
-        headers: &[&str],
+        columns: &[Column<'_>],
         rows: impl IntoIterator<Item = R>,
     ) -> Self {
-        let headers = headers.iter().map(|label| ColumnHeader::new(label)).collect();
+        let headers = columns.iter().copied().map(ColumnHeader::new).collect();
         let rows = rows.into_iter().map(Into::into).collect();
         Self {
             name,
@@ -70,8 +77,13 @@ impl Table {
     }
 
     /// A table that gets its rows from [`Table::fill_page`].
-    pub fn without_rows(name: &'static str, headers: &[&str]) -> Self {
-        Self::new::<Vec<Cell>>(name, headers, [])
+    pub fn without_rows(name: &'static str, columns: &[Column<'_>]) -> Self {
+        Self::new::<Vec<Cell>>(name, columns, [])
+    }
+
+    /// The label of each column, and whether it has numbers.
+    pub fn labels(&self) -> impl Iterator<Item = (&str, bool)> {
+        self.headers.iter().map(|header| (header.label.as_str(), header.is_numeric))
     }
 
     pub fn with_empty_text(self, empty: &'static str) -> Self {
@@ -168,8 +180,8 @@ impl Table {
     }
 
     /// Adds a column after pagination, so that its cells are computed only for the shown rows.
-    pub fn add_column(&mut self, label: &str, cell: impl Fn(&[Cell]) -> Cell) {
-        self.headers.push(ColumnHeader::new(label));
+    pub fn add_column(&mut self, column: Column<'_>, cell: impl Fn(&[Cell]) -> Cell) {
+        self.headers.push(ColumnHeader::new(column));
         self.rows.iter_mut().for_each(|row| row.push(cell(row)));
     }
 
@@ -177,10 +189,10 @@ impl Table {
     pub fn insert_column(
         &mut self,
         position: usize,
-        label: &str,
+        column: Column<'_>,
         cells: impl Iterator<Item = Cell>,
     ) {
-        self.headers.insert(position, ColumnHeader::new(label));
+        self.headers.insert(position, ColumnHeader::new(column));
         self.rows.iter_mut().zip(cells).for_each(|(row, cell)| row.insert(position, cell));
     }
 
@@ -253,17 +265,14 @@ impl Table {
 }
 
 impl ColumnHeader {
-    fn new(label: &str) -> Self {
-        let is_minor = label.starts_with('~');
-        let label = label.trim_start_matches('~');
-        let is_numeric = label.starts_with('#');
-        Self {
-            label: label.trim_start_matches('#').to_owned(),
-            is_numeric,
-            is_minor,
-            href: None,
-            order: None,
-        }
+    fn new(column: Column<'_>) -> Self {
+        let (label, is_numeric, is_minor) = match column {
+            Column::Text(label) => (label, false, false),
+            Column::Number(label) => (label, true, false),
+            Column::MinorText(label) => (label, false, true),
+            Column::MinorNumber(label) => (label, true, true),
+        };
+        Self { label: label.to_owned(), is_numeric, is_minor, href: None, order: None }
     }
 
     pub(super) fn classes(&self, cell: Option<&Cell>) -> String {
@@ -287,11 +296,13 @@ fn compare_cells(left: &Cell, right: &Cell) -> Ordering {
 
 #[cfg(test)]
 mod tests {
+    use super::Column::{Number, Text};
     use super::*;
 
     fn table_for_url(url: &str) -> Table {
         let rows = (1..=120).map(|number| voice_row(&number));
-        Table::new("voices", &["Name", "#Units"], rows).apply_query(&PageQuery::from_url(url))
+        Table::new("voices", &[Text("Name"), Number("Units")], rows)
+            .apply_query(&PageQuery::from_url(url))
     }
 
     fn voice_row(number: &u64) -> [Cell; 2] {
@@ -311,7 +322,7 @@ mod tests {
                 rows_made.set(rows_made.get() + 1);
                 voice_row(number)
             };
-            let table = Table::without_rows("voices", &["Name", "#Units"]);
+            let table = Table::without_rows("voices", &[Text("Name"), Number("Units")]);
             let table =
                 table.fill_page(&Vec::from_iter(1..=120), to_row, &PageQuery::from_url(url));
             assert_eq!(format!("{table:?}"), format!("{:?}", table_for_url(url)), "{url}");

@@ -8,6 +8,7 @@ use leasehold_office::store::jobs::{self, BackupAge};
 use leasehold_office::store::search::{self, ContractEnd, EventScope, FEW_DAYS_LEFT, PAGE_ROWS};
 use leasehold_office::store::{Connection, tokens, unknown_clusters};
 use leasehold_office::text::join;
+use leasehold_pages::Column::{Number, Text};
 use leasehold_pages::{Block, Cell, Page, Section, Table, Tone};
 use leasehold_types::entitlement::calendar::UnitCalendar;
 
@@ -126,7 +127,7 @@ pub(super) async fn events_table(
             event.installation.as_ref().map(installation_cell).into(),
         ]
     });
-    let headers = ["Time", "Author", "Event", "Installation"];
+    let headers = [Text("Time"), Text("Author"), Text("Event"), Text("Installation")];
     let columns = if matches!(scope, EventScope::Installation(_)) { 3 } else { 4 };
     Ok(Table::new("events", &headers[..columns], rows).with_cursor(&visit.fields, events.next))
 }
@@ -142,7 +143,8 @@ async fn silent_table(visit: &Visit, snapshot: &mut Connection) -> anyhow::Resul
             days_left_cell(cluster.left_days),
         ]
     });
-    let headers = ["Installation", "Contact", "#Days silent", "#Days left"];
+    let headers =
+        [Text("Installation"), Text("Contact"), Number("Days silent"), Number("Days left")];
     Ok(Table::new("clusters", &headers, rows).with_cursor(&visit.fields, late.next))
 }
 
@@ -155,7 +157,7 @@ async fn flags_table(visit: &Visit, snapshot: &mut Connection) -> anyhow::Result
             time_cell(raised.first_at),
         ]
     });
-    Ok(Table::new("flags", &["Installation", "Flag", "Since"], rows)
+    Ok(Table::new("flags", &[Text("Installation"), Text("Flag"), Text("Since")], rows)
         .with_cursor(&visit.fields, flags.next))
 }
 
@@ -168,7 +170,7 @@ async fn unknown_table(
     let rows = clusters.iter().filter(|cluster| cluster.last_at >= since).map(|cluster| {
         [cluster.id.to_string().into(), time_cell(cluster.first_at), time_cell(cluster.last_at)]
     });
-    Ok(Table::new("senders", &["Cluster", "First report", "Last report"], rows)
+    Ok(Table::new("senders", &[Text("Cluster"), Text("First report"), Text("Last report")], rows)
         .apply_query(&visit.fields))
 }
 
@@ -199,7 +201,7 @@ async fn contracts_table(visit: &Visit, snapshot: &mut Connection) -> anyhow::Re
             }
         }
     }
-    let headers = ["Installation", "Sets", "Last day", "#Days left"];
+    let headers = [Text("Installation"), Text("Sets"), Text("Last day"), Number("Days left")];
     let table = Table::new("contracts", &headers, rows)
         .with_empty_text("The contracts of this page are all renewed.");
     Ok(table.with_cursor(&visit.fields, next))

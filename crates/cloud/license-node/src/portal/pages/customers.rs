@@ -5,6 +5,7 @@ use leasehold_office::operations::customers::CustomerChange;
 use leasehold_office::store::sales::CustomerKey;
 use leasehold_office::store::search::{self, OffsetPage, SearchHit};
 use leasehold_office::text::escape_unprintable;
+use leasehold_pages::Column::{Number, Text};
 use leasehold_pages::{Block, Cell, Form, Input, Page, Section, Table, Tone};
 
 use super::cells::{count_cell, customer_url, installation_url, sentence, text_cell};
@@ -134,6 +135,10 @@ fn hits_table(visit: &Visit, hits: &OffsetPage<SearchHit>) -> Table {
             installation.map(|label| count_cell(label.id)).into(),
         ]
     });
-    Table::new("installations", &["Customer", "Installation", "Cluster", "#Number"], rows)
-        .with_cursor(&visit.fields, hits.next)
+    Table::new(
+        "installations",
+        &[Text("Customer"), Text("Installation"), Text("Cluster"), Number("Number")],
+        rows,
+    )
+    .with_cursor(&visit.fields, hits.next)
 }

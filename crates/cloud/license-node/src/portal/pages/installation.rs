@@ -7,6 +7,7 @@ use leasehold_office::operations::overview::{InstallationOverview, Urgency};
 use leasehold_office::store::sales::{self, Order};
 use leasehold_office::store::search::EventScope;
 use leasehold_office::text::join;
+use leasehold_pages::Column::{Number, Text};
 use leasehold_pages::{Block, Cell, ConcernView, Input, Page, Section, Table, Tone};
 use leasehold_types::entitlement::calendar::ContractPhase;
 use leasehold_types::entitlement::{LicenseSet, UNLIMITED_AUTONOMY_S};
@@ -128,8 +129,15 @@ pub(super) fn sets_table(sets: &[LicenseSet]) -> anyhow::Result<Table> {
             set.maintenance_until.to_string().into(),
         ]
     });
-    let headers =
-        ["Set", "State", "Kind", "Units", "#First day", "#Last day", "#Maintenance until"];
+    let headers = [
+        Text("Set"),
+        Text("State"),
+        Text("Kind"),
+        Text("Units"),
+        Number("First day"),
+        Number("Last day"),
+        Number("Maintenance until"),
+    ];
     Ok(Table::new("sets", &headers, rows))
 }
 
@@ -155,7 +163,15 @@ fn clusters_table(visit: &Visit, overview: &InstallationOverview) -> Table {
             days_left_cell(*left_days),
         ]
     });
-    let headers = ["Cluster", "State", "Last report", "By", "Nodes", "Engines", "#Days left"];
+    let headers = [
+        Text("Cluster"),
+        Text("State"),
+        Text("Last report"),
+        Text("By"),
+        Text("Nodes"),
+        Text("Engines"),
+        Number("Days left"),
+    ];
     Table::new("clusters", &headers, rows)
         .with_empty_text("No cluster has enrolled.")
         .apply_query(&visit.fields)
@@ -171,5 +187,9 @@ fn orders_table(orders: &[Order]) -> anyhow::Result<Table> {
             order.serial.into(),
         ]);
     }
-    Ok(Table::new("orders", &["Placed", "Reference", "Changes", "#Entitlement"], rows))
+    Ok(Table::new(
+        "orders",
+        &[Text("Placed"), Text("Reference"), Text("Changes"), Number("Entitlement")],
+        rows,
+    ))
 }

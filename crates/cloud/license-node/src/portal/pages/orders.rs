@@ -9,6 +9,7 @@ use leasehold_office::access::Permission::Sell;
 use leasehold_office::operations::orders::{Delivery, OrderConditions, OrderPreview, PlacedOrder};
 use leasehold_office::store::codes::DEFAULT_VALID_DAYS;
 use leasehold_office::store::sales::{self, Installation};
+use leasehold_pages::Column::Text;
 use leasehold_pages::{
     Block, Button, Cell, ConcernView, FormField, Input, Page, Section, Table, Tone, build_url,
 };
@@ -91,7 +92,7 @@ fn choice_page(installation: &Installation, sets: &[LicenseSet]) -> Page {
             [Units, Renew, NextTerm, Replace, Remove].map(|kind| button(kind, name.as_str()));
         [name.as_str().into(), Cell::buttons(buttons)]
     });
-    let table = Table::new("changes", &["Set", "Order"], rows)
+    let table = Table::new("changes", &[Text("Set"), Text("Order")], rows)
         .with_empty_text("Licenses come in sets. Begin with a new set.");
     let renew_all = (!sets.is_empty()).then_some(OrderKind::RenewAll);
     let others =

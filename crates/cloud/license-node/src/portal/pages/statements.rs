@@ -14,6 +14,7 @@ use leasehold_office::calendar::{Month, today};
 use leasehold_office::operations::Office;
 use leasehold_office::store::sales::{self, CustomerKey};
 use leasehold_office::text::{join, quoted};
+use leasehold_pages::Column::{self, Number, Text};
 use leasehold_pages::{
     Block, Button, Cell, ConcernView, Form, FormField, Input, Page, ROWS_PER_PAGE, Section, Table,
     Tone, build_url,
@@ -96,7 +97,13 @@ pub(super) async fn list_page(visit: &Visit) -> anyhow::Result<Page> {
             count_cell(summary.unreported_count),
         ]
     });
-    let headers = ["Month", "Closed", "Files", "#Rows", "#Clusters not reported"];
+    let headers = [
+        Text("Month"),
+        Text("Closed"),
+        Text("Files"),
+        Number("Rows"),
+        Number("Clusters not reported"),
+    ];
     let table = Table::new("months", &headers, rows).apply_query(&visit.fields);
     Ok(Page::new(
         "Statements",
@@ -193,7 +200,7 @@ fn page(visit: &Visit, statement: &Statement, filter: &CustomerFilter) -> anyhow
                 time_cell(row.last_report.as_second()),
             ]
         };
-        let headers = ["Installation", "Cluster", "Last report"];
+        let headers = [Text("Installation"), Text("Cluster"), Text("Last report")];
         let table = paged_table(visit, "clusters", &headers, &statement.unreported, cells);
         let note = Block::Note(
             "Usage that comes after the month is closed is in the next statement.".into(),
@@ -246,13 +253,13 @@ fn usage_blocks(visit: &Visit, statement: &Statement) -> Vec<Block> {
         ]
     };
     let headers = [
-        "Installation",
-        "Feature",
-        "Kind",
-        "Period",
-        "#Recognitions",
-        "#Syntheses",
-        "#CPA results",
+        Text("Installation"),
+        Text("Feature"),
+        Text("Kind"),
+        Text("Period"),
+        Number("Recognitions"),
+        Number("Syntheses"),
+        Number("CPA results"),
     ];
     let note = if statement.previous.is_some() {
         "“Earlier” is usage that came late or has no day. A negative number is a credit."
@@ -289,16 +296,16 @@ fn set_blocks(visit: &Visit, statement: &Statement) -> [Block; 3] {
         ]
     };
     let headers = [
-        "Installation",
-        "Set",
-        "Feature",
-        "Period",
-        "#Recognitions",
-        "#Syntheses",
-        "#CPA results",
-        "#Burst unit-seconds",
-        "#Highest peak",
-        "#Sum of daily peaks",
+        Text("Installation"),
+        Text("Set"),
+        Text("Feature"),
+        Text("Period"),
+        Number("Recognitions"),
+        Number("Syntheses"),
+        Number("CPA results"),
+        Number("Burst unit-seconds"),
+        Number("Highest peak"),
+        Number("Sum of daily peaks"),
     ];
     [
         Block::Note(
@@ -332,7 +339,7 @@ fn scope_blocks(visit: &Visit, statement: &Statement, filter: &CustomerFilter) -
         }));
         let cells =
             |name: &String| [text_cell(name).with_link(url("", statement.month, Some(name)))];
-        let table = paged_table(visit, "customers", &["Customer"], &filter.others, cells);
+        let table = paged_table(visit, "customers", &[Text("Customer")], &filter.others, cells);
         blocks.push(Block::Table(table));
     }
     blocks
@@ -349,7 +356,7 @@ fn undelivered_section(visit: &Visit, statement: &Statement) -> Option<Section> 
             join(&row.undelivered_days).into(),
         ]
     };
-    let headers = ["Installation", "Set", "Feature", "Days"];
+    let headers = [Text("Installation"), Text("Set"), Text("Feature"), Text("Days")];
     let table = paged_table(visit, "undelivered", &headers, &rows, cells);
     let note = Block::notice(Tone::Warn, sentence(UNDELIVERED_NOTE));
     (!rows.is_empty()).then(|| Section::new("Check for a credit", [note, Block::Table(table)]))
@@ -359,7 +366,7 @@ fn undelivered_section(visit: &Visit, statement: &Statement) -> Option<Section> 
 fn paged_table<R, const COLUMNS: usize>(
     visit: &Visit,
     name: &'static str,
-    headers: &[&str; COLUMNS],
+    headers: &[Column<'_>; COLUMNS],
     rows: &[R],
     cells: impl Fn(&R) -> [Cell; COLUMNS],
 ) -> Table {

@@ -8,6 +8,7 @@ use leasehold_office::operations::overview::InstallationOverview;
 use leasehold_office::store::Connection;
 use leasehold_office::store::usage::{self, UsageDetail, UsageRow};
 use leasehold_office::text::join;
+use leasehold_pages::Column::{Number, Text};
 use leasehold_pages::chart::{Chart, Layer, Scale, TimeAxis, shade_path};
 use leasehold_pages::{Block, Button, Cell, Section, Table};
 
@@ -102,10 +103,16 @@ fn table(rows: &[UsageRow]) -> Table {
         [month.to_owned(), usage.feature.to_string(), usage.kind.to_string()]
     });
     let has_burst_use = rows.iter().any(|row| row.burst_seconds > 0);
-    let mut headers =
-        vec!["Month", "Feature", "Kind", "#Recognitions", "#Syntheses", "#CPA results"];
+    let mut headers = vec![
+        Text("Month"),
+        Text("Feature"),
+        Text("Kind"),
+        Number("Recognitions"),
+        Number("Syntheses"),
+        Number("CPA results"),
+    ];
     if has_burst_use {
-        headers.extend(["#Burst unit-seconds", "#Sum of daily peaks"]);
+        headers.extend([Number("Burst unit-seconds"), Number("Sum of daily peaks")]);
     }
     let rows = sums.into_iter().map(|(key, counts)| {
         let cells = key.map(Cell::from).into_iter().chain(counts.map(Cell::from));

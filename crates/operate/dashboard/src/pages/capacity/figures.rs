@@ -2,6 +2,7 @@
 
 use jiff::tz::TimeZone;
 use leasehold_display::{format_count, history_went_without, known_call_count};
+use leasehold_pages::Column::{self, MinorNumber, Number};
 use leasehold_pages::{Cell, Tone};
 use leasehold_types::spreadsheet::{self, Terminator, text_cell};
 use leasehold_wire::v1::{CallCount, HistoryBought, HistoryRow, HistoryShortage};
@@ -10,14 +11,14 @@ use crate::pages::history::{is_recorded, known_percent};
 use crate::view::calls_cell;
 use crate::view::chart::{format_bought, format_in, peak, zone_name};
 
-/// The headers for [`CapacityFigures::cells`]. `#` marks a numeric column.
-pub(super) const COLUMNS: [&str; 6] = [
-    "#Bought then",
-    "#Peak",
-    "~#Peak of bought",
-    "#Went without",
-    "#For lack of units",
-    "#More units (estimate)",
+/// The headers for [`CapacityFigures::cells`].
+pub(super) const COLUMNS: [Column<'_>; 6] = [
+    Number("Bought then"),
+    Number("Peak"),
+    MinorNumber("Peak of bought"),
+    Number("Went without"),
+    Number("For lack of units"),
+    Number("More units (estimate)"),
 ];
 pub(super) const CSV_HEADER: &str = "day,time_zone,feature,bought_least,bought_most,peak,\
     went_without,went_without_exact,for_lack_of_units,for_lack_of_units_exact,\

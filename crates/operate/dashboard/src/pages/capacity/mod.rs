@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 
 use figures::{COLUMNS, CSV_HEADER, CapacityFigures, csv_line};
 use leasehold_display::{format_count, format_share};
+use leasehold_pages::Column::{Number, Text};
 use leasehold_pages::{
     Block, Button, Cell, ConcernView, FormField, Input, Page, Section, Table, Tone, build_url,
 };
@@ -203,7 +204,7 @@ fn summary_blocks(
         cells.push(bought_today(context, name).into());
         cells
     });
-    let headers = [&["Feature"], &COLUMNS[..], &["#Bought today"]].concat();
+    let headers = [&[Text("Feature")], &COLUMNS[..], &[Number("Bought today")]].concat();
     blocks.push(Block::Table(Table::new("capacity", &headers, rows)));
     blocks
 }
@@ -266,7 +267,11 @@ fn days_table(context: &PageContext, days: &[v1::HistoryRow]) -> Block {
         cells.push(format!("{} %", known_percent(day)).into());
         cells
     });
-    Block::Table(Table::new("days", &[&["Day"], &COLUMNS[..], &["#Time known"]].concat(), rows))
+    Block::Table(Table::new(
+        "days",
+        &[&[Text("Day")], &COLUMNS[..], &[Number("Time known")]].concat(),
+        rows,
+    ))
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use leasehold_display::{
     BACKUP_PEAK_NOTE, FORGOTTEN_ACTIVATIONS_NOTE, describe_capacity_coverage, format_bought_then,
     format_count, format_share, spare_units, to_sentence,
 };
+use leasehold_pages::Column::{self, MinorNumber, Number, Text};
 use leasehold_pages::{Block, Cell, Form, Page, Section, Table, Tone, build_url};
 use leasehold_wire::v1;
 use tonic::Status;
@@ -17,8 +18,14 @@ use crate::view::result_section;
 
 const HEADING: &str = "Units bought and used";
 /// The columns after the feature's name.
-const COLUMNS: [&str; 6] =
-    ["~#Bought then", "#Bought today", "#Peak", "#Usual peak", "#Spare", "~#Covered"];
+const COLUMNS: [Column<'_>; 6] = [
+    MinorNumber("Bought then"),
+    Number("Bought today"),
+    Number("Peak"),
+    Number("Usual peak"),
+    Number("Spare"),
+    MinorNumber("Covered"),
+];
 const METHOD: [&str; 2] = [
     "The usual peak leaves out the busiest 1 % of the hours. With only so many units, callers would \
      have waited or been denied in those hours. An hour counts if the feature was bought or used in \
@@ -63,7 +70,7 @@ async fn result_sections(context: &PageContext, period: Period) -> Result<Vec<Se
         [Cell::from(name).with_link(build_url("/usage", &[("feature", name), range, from, until]))]
     };
     // Only the features on one page of the table are read from the history.
-    let table = Table::without_rows("features", &["Feature"])
+    let table = Table::without_rows("features", &[Text("Feature")])
         .with_empty_text("No entitlement is installed.")
         .with_page_size(period.max_features(names.len()));
     let mut table = table.fill_page(&names, link, query);
@@ -74,7 +81,7 @@ async fn result_sections(context: &PageContext, period: Period) -> Result<Vec<Se
     let v1::ShowHistoryRequest { from, until, last_s, .. } = period.request(&[]);
     let request = v1::ShowCapacityRequest { features, from, until, last_s };
     let capacity = context.api.history().show_capacity(request).await?.into_inner();
-    for (column, header) in COLUMNS.iter().enumerate() {
+    for (column, header) in COLUMNS.into_iter().enumerate() {
         table.add_column(header, |cells| {
             let row = capacity.features.iter().find(|row| row.feature == cells[0].text);
             row.map(|row| feature_cells(context, &capacity, row)[column].clone()).into()
@@ -137,7 +144,13 @@ fn backup_blocks(context: &PageContext, capacity: &v1::ShowCapacityResponse) -> 
             row.activations.into(),
         ]
     });
-    let headers = ["Set", "Feature", "#Bought today", "#Largest use", "~#Activations"];
+    let headers = [
+        Text("Set"),
+        Text("Feature"),
+        Number("Bought today"),
+        Number("Largest use"),
+        MinorNumber("Activations"),
+    ];
     let table = Table::new("backups", &headers, rows).apply_query(&context.query);
     let mut blocks = vec![Block::Table(table), Block::Note(to_sentence(BACKUP_PEAK_NOTE))];
     if capacity.may_lack_activations {

@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use leasehold_display::{format_count, format_list, to_sentence};
+use leasehold_pages::Column::Text;
 use leasehold_pages::{Block, Button, Cell, ConcernView, Section, Table, Tone};
 use leasehold_wire::v1;
 
@@ -133,7 +134,8 @@ fn problems_table(context: &PageContext, problems: &[Problem<'_>]) -> Block {
             path_key(path).into(),
         ]
     };
-    let headers = ["From", "To", "At step", "What was seen", "Details"];
+    let headers =
+        [Text("From"), Text("To"), Text("At step"), Text("What was seen"), Text("Details")];
     let mut table = Table::without_rows("paths", &headers).fill_page(problems, row, &context.query);
     // Names and links are made after pagination, because there may be ten thousand paths.
     for row in &mut table.rows {

@@ -11,6 +11,7 @@ use leasehold_display::{
     diagnostic_result_name, diagnostic_step_label, diagnostic_step_name, format_list,
     format_rough_duration, format_us_as_ms, ms_since, to_sentence,
 };
+use leasehold_pages::Column::{Number, Text};
 use leasehold_pages::{
     Block, Button, Cell, FormField, Input, Page, Section, Table, Tone, build_url,
 };
@@ -124,7 +125,10 @@ fn changes_table(context: &PageContext, changes: &[v1::DiagnosticChange]) -> Blo
             (&change.text).into(),
         ]
     };
-    let table = Table::without_rows("changes", &["From", "To", "Before", "After", "What differs"]);
+    let table = Table::without_rows(
+        "changes",
+        &[Text("From"), Text("To"), Text("Before"), Text("After"), Text("What differs")],
+    );
     let table = table.with_empty_text("Nothing has changed.");
     Block::Table(table.fill_page(changes, row, &context.query))
 }
@@ -144,8 +148,11 @@ fn step_blocks(
             or_dash(&context.overview.name_nodes(&step.repair)),
         ]
     });
-    let table =
-        Table::new("steps", &["Step", "Result", "#Took", "What was seen", "What to do"], rows);
+    let table = Table::new(
+        "steps",
+        &[Text("Step"), Text("Result"), Number("Took"), Text("What was seen"), Text("What to do")],
+        rows,
+    );
     let mut blocks =
         vec![Block::text(to_sentence(&describe_path(context, path))), Block::Table(table)];
     // All URLs of the vendor share one cell of the matrix.
@@ -178,8 +185,17 @@ async fn earlier_runs_blocks(context: &PageContext) -> Result<Vec<Block>, Status
             Cell::from(format!("Compare with {number}")).with_link(link("compare")),
         ]
     });
-    // `#` marks a numeric column. "Work" is the number of paths that work.
-    let headers = ["Run", "Time", "By", "From", "#Work", "#Warnings", "#Failed", "Compare"];
+    // "Work" is the number of paths that work.
+    let headers = [
+        Text("Run"),
+        Text("Time"),
+        Text("By"),
+        Text("From"),
+        Number("Work"),
+        Number("Warnings"),
+        Number("Failed"),
+        Text("Compare"),
+    ];
     Ok(vec![Block::Table(Table::new("runs", &headers, rows))])
 }
 

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 
+use leasehold_pages::Column::{Number, Text};
 use leasehold_pages::{Block, Button, Cell, Form, Section, Table};
 use leasehold_wire::v1;
 use tonic::{Code, Status};
@@ -128,7 +129,7 @@ async fn chart_blocks(
         });
         blocks.push(paged(
             context,
-            Table::new("charts", &["Show the chart of", "#Busiest minute"], rows),
+            Table::new("charts", &[Text("Show the chart of"), Number("Busiest minute")], rows),
         ));
     }
     Ok(blocks)

@@ -1,6 +1,7 @@
 //! The page of one tenant: its use, caps, reservations and denials, and the charts of its history.
 
 use leasehold_display::format_duration;
+use leasehold_pages::Column::{Number, Text};
 use leasehold_pages::{Block, Button, Cell, ConcernView, Page, Section, Table, Tone, build_url};
 use leasehold_wire::v1;
 
@@ -69,7 +70,10 @@ fn now_blocks(
     let rows =
         features.iter().map(|(name, units)| [feature_cell(name), exactness.use_cell(**units)]);
     if !features.is_empty() {
-        blocks.push(paged(context, Table::new("features", &["Feature", "#In use"], rows)));
+        blocks.push(paged(
+            context,
+            Table::new("features", &[Text("Feature"), Number("In use")], rows),
+        ));
     }
     let filter = ("tenant", tenant.name.as_str());
     blocks.push(Block::Buttons(vec![
@@ -96,8 +100,17 @@ fn caps_table(tenant: &v1::TenantStatus, exactness: Exactness) -> Table {
             Cell::from(cap.frozen_permits).warn_if_any(),
         ]
     });
-    // `#` marks a numeric column.
-    Table::new("caps", &["Features", "#Used", "#Cap", "#In use", "#Frozen permits"], rows)
+    Table::new(
+        "caps",
+        &[
+            Text("Features"),
+            Number("Used"),
+            Number("Cap"),
+            Number("In use"),
+            Number("Frozen permits"),
+        ],
+        rows,
+    )
 }
 
 fn reservations_table(tenant: &v1::TenantStatus, exactness: Exactness) -> Table {
@@ -109,7 +122,11 @@ fn reservations_table(tenant: &v1::TenantStatus, exactness: Exactness) -> Table 
             Cell::from(status.frozen).warn_if_any(),
         ]
     });
-    Table::new("reservations", &["Feature", "#Reserved", "#Idle", "#Frozen"], rows)
+    Table::new(
+        "reservations",
+        &[Text("Feature"), Number("Reserved"), Number("Idle"), Number("Frozen")],
+        rows,
+    )
 }
 
 fn denials_section(
@@ -124,7 +141,7 @@ fn denials_section(
             context.time_cell(denied.last_unix_s.saturating_mul(1_000)),
         ]
     });
-    let table = Table::new("rules", &["Rule", "#Denials", "#Latest"], rows)
+    let table = Table::new("rules", &[Text("Rule"), Number("Denials"), Number("Latest")], rows)
         .with_empty_text("No denial by the policy is known.");
     Section::new("Denials by rule", [paged(context, table), Block::Note(DENIALS_NOTE.to_owned())])
 }

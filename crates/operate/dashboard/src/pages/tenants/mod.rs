@@ -11,6 +11,7 @@ mod months;
 use std::cmp::Reverse;
 
 use leasehold_display::{format_enum_name, format_list, format_rough_duration};
+use leasehold_pages::Column::{Number, Text};
 use leasehold_pages::{
     Block, Cell, ConcernView, FormField, Input, Page, ROWS_PER_PAGE, Section, Table, Tone,
     build_url,
@@ -52,7 +53,7 @@ pub(super) fn with_tenant_column<'a>(
     names: impl Iterator<Item = &'a String> + Clone,
 ) -> Table {
     if names.clone().any(|name| !name.is_empty()) {
-        table.insert_column(position, "Tenant", names.map(|name| tenant_cell(name)));
+        table.insert_column(position, Text("Tenant"), names.map(|name| tenant_cell(name)));
     }
     table
 }
@@ -161,16 +162,15 @@ fn list_section(context: &PageContext, response: &v1::ListTenantsResponse, page:
         FormField::new("order", "Order", text("order"), Input::Choice(orders)),
     ];
     let exactness = Exactness::new(context, response);
-    // `#` marks a numeric column.
     let headers = [
-        "Tenant",
-        "#Fullest cap",
-        "#In use",
-        "#Reserved",
-        "#Idle",
-        "#Frozen permits",
-        "#Denials",
-        "#Oldest call",
+        Text("Tenant"),
+        Number("Fullest cap"),
+        Number("In use"),
+        Number("Reserved"),
+        Number("Idle"),
+        Number("Frozen permits"),
+        Number("Denials"),
+        Number("Oldest call"),
     ];
     let rows = response.tenants.iter().map(|tenant| tenant_row(tenant, exactness));
     let table = Table::new("tenants", &headers, rows)
@@ -258,7 +258,11 @@ fn short_reservations_section(
             Cell::from(status.reserved).with_tone(Tone::Warn),
         ]
     });
-    let table = Table::new("reservations", &["Tenant", "Feature", "#Wanted", "#Reserved"], rows);
+    let table = Table::new(
+        "reservations",
+        &[Text("Tenant"), Text("Feature"), Number("Wanted"), Number("Reserved")],
+        rows,
+    );
     let table = Block::Table(table.apply_query(&context.query));
     (!short.is_empty()).then(|| Section::new("Short reservations", [table]))
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use leasehold_display::format_enum_name;
+use leasehold_pages::Column::{Number, Text};
 use leasehold_pages::{Block, Button, Cell, Section, Table};
 use leasehold_wire::v1;
 use tonic::Status;
@@ -28,7 +29,14 @@ async fn blocks(context: &PageContext, tenant: &str) -> Result<Vec<Block>, Statu
     };
     let usage = response.rows.iter().filter(|row| row.month == month);
     let has_undeclared = usage.clone().any(|row| !row.undeclared.is_empty());
-    let headers = ["Month", "Feature", "Kind of set", "Counter", "#Counted", "#Undeclared"];
+    let headers = [
+        Text("Month"),
+        Text("Feature"),
+        Text("Kind of set"),
+        Text("Counter"),
+        Number("Counted"),
+        Number("Undeclared"),
+    ];
     let columns = headers.len() - usize::from(!has_undeclared);
     let rows = usage.flat_map(|row| {
         BTreeMap::from_iter(&row.counted).into_iter().map(move |(counter, counted)| {
