@@ -4,6 +4,7 @@
 //! | module | what it contains |
 //! |---|---|
 //! | [`service`] | the gRPC services of the operators' API |
+//! | `problems` | the rules for problems that only a node can see |
 //! | [`access`] | role-based access control and audit, in front of these services |
 //! | [`doctor`] | network diagnostics: tests the connections to the other nodes and to the vendor |
 //! | [`monitor`] | turns the state of the actors into metrics and readiness |
@@ -13,6 +14,7 @@ pub mod access;
 pub mod doctor;
 pub mod http;
 pub mod monitor;
+mod problems;
 pub mod routes;
 pub mod service;
 

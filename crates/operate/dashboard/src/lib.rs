@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 pub use api::AdminServices;
 pub use leasehold_sessions::SessionStore;
-use leasehold_transport::{IdentityProxy, Role, TrustedProxies};
+use leasehold_transport::{IdentityProxy, TrustedProxies};
 use leasehold_wire::v1;
 pub use server::router;
 use tokio_util::sync::CancellationToken;
@@ -37,8 +37,6 @@ use tokio_util::sync::CancellationToken;
 pub struct DashboardBackend {
     /// The admin API, including its role checks.
     pub services: AdminServices,
-    /// Returns the minimum role for a request, given its gRPC path.
-    pub required_role: fn(&str) -> Role,
     /// Adds an entry to the audit trail. The node fills in its id and the time.
     pub record_audit: Arc<dyn Fn(v1::AuditEntry) + Send + Sync>,
     pub sessions: SessionStore,

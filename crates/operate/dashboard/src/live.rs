@@ -174,7 +174,7 @@ async fn render(
     };
     let _permit = server.streams.render_permits.acquire().await.ok()?;
     let started_at = Instant::now();
-    let context = PageContext::new(&server.backend, user, query, overview);
+    let context = PageContext::new(user, query, overview);
     let page = pages::render(&context).await?;
     let html = LiveFragment { headline: Some(overview::headline(&context.overview)), page: &page }
         .render()

@@ -2,14 +2,14 @@
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use leasehold_display::{configured_time_zone, format_rough_duration};
+use leasehold_display::format_rough_duration;
 use leasehold_health::{ClusterOverview, Grade, Verdict};
 use leasehold_pages::Headline;
 use leasehold_wire::v1;
 use tonic::Status;
 
 use crate::api::InProcessApi;
-use crate::view::concern::tone;
+use crate::view::problem::tone;
 
 pub(crate) async fn fetch(api: &InProcessApi) -> Result<ClusterOverview, Status> {
     let brief = v1::StatusRequest { is_brief: true };
@@ -28,11 +28,9 @@ pub(crate) async fn fetch(api: &InProcessApi) -> Result<ClusterOverview, Status>
     // A node that belongs to no cluster rejects these two requests, so errors give defaults.
     let failover = api.failover().show_failover(v1::ShowFailoverRequest {}).await;
     let cloud = api.cloud().cloud_status(v1::CloudStatusRequest {}).await;
-    let node = api.dashboard().show_settings(v1::ShowSettingsRequest {}).await;
-    let settings = node.map(|node| node.into_inner().settings).unwrap_or_default();
     let mut overview = ClusterOverview {
         leaderless,
-        time_zone: TimeZone::get(configured_time_zone(&settings)).unwrap_or(TimeZone::UTC),
+        time_zone: TimeZone::get(&status.time_zone).unwrap_or(TimeZone::UTC),
         ..ClusterOverview::from_status(status)
     };
     overview.set_failover(failover.map(tonic::Response::into_inner).unwrap_or_default());

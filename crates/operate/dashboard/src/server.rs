@@ -246,7 +246,7 @@ impl DashboardServer {
         let overview = overview::fetch(&user.api).await;
         let overview =
             overview.map_err(|status| RejectionResponse::unavailable(status.message()))?;
-        Ok(PageContext::new(&self.backend, user, query, Arc::new(overview)))
+        Ok(PageContext::new(user, query, Arc::new(overview)))
     }
 
     /// The configured URL, or else that from which a verified form came. It has no final slash.

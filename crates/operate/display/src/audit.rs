@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use leasehold_wire::v1;
 
-use crate::{format_duration, format_enum_name};
+use crate::{Operation, format_duration, format_enum_name};
 
 /// The name in the client's certificate, or a placeholder if there is none.
 #[must_use]
@@ -13,54 +13,35 @@ pub fn audit_user_label(entry: &v1::AuditEntry) -> &str {
     if entry.who.is_empty() { "no name" } else { &entry.who }
 }
 
-/// The requests that have their own words, and the parameter that follows those words.
-const ACTIONS: &[(&str, &str, &str)] = &[
-    ("AcknowledgeOutages", "acknowledge the outages", "up_to"),
-    ("ActivateSet", "activate backup set", "set"),
-    ("AddNode", "add a node at", "peer_address"),
-    ("ApplyPolicy", "apply the policy", "file_name"),
-    ("AskVendor", "send a report", ""),
-    ("CreateInvitation", "invite", "name"),
-    ("DrainSite", "drain site", "site"),
-    ("EndSession", "revoke the access of", "name"),
-    ("Enrol", "enroll with the vendor", ""),
-    ("Evict", "evict calls", ""),
-    ("FenceNode", "fence node", "node_id"),
-    ("InitCluster", "create the cluster", ""),
-    ("InstallEntitlement", "install an entitlement", ""),
-    ("JoinCluster", "join the cluster via", "via"),
-    ("PlaceSet", "place set", "set"),
-    ("PostForm", "send a form", ""),
-    ("PromoteNode", "give a vote to node", "node_id"),
-    ("RaiseLevel", "raise the format level", ""),
-    ("RemoveNode", "remove node", "node_id"),
-    ("ResumeSite", "resume site", "site"),
-    ("RevokeCertificate", "revoke certificate", "id"),
-    ("SetCloudUrls", "change the vendor's URLs", ""),
-    ("SetNodeAddress", "change the address of node", "node_id"),
-    ("StandDownSet", "return to standby: backup set", "set"),
-    ("StepDown", "move the leadership away from node", "node_id"),
-    ("UnfenceNode", "unfence node", "node_id"),
-];
-
-/// The request in an operator's words, such as `drain site east (for 4h)`. Nodes have their ids.
+/// The client's address without its port.
 #[must_use]
-pub fn describe_audit_action(entry: &v1::AuditEntry) -> String {
+pub fn audit_host(entry: &v1::AuditEntry) -> &str {
+    entry.address.rsplit_once(':').map_or(&entry.address, |(host, _)| host)
+}
+
+/// The request in an operator's words, such as `drain site east (for 4h)`.
+#[must_use]
+pub fn describe_audit_action(entry: &v1::AuditEntry, node_name: impl Fn(u64) -> String) -> String {
     let mut parameters: BTreeMap<&str, &str> =
         entry.parameters.iter().map(|(name, value)| (&**name, &**value)).collect();
-    let known = ACTIONS.iter().find(|(action, ..)| *action == entry.action);
-    let subject = known.and_then(|(.., name)| parameters.remove(name));
-    let action = match (entry.action.as_str(), known, subject) {
-        ("AcknowledgeOutages", Some((_, words, _)), _) => (*words).to_owned(),
-        ("StepDown", _, None) => "move the leadership".to_owned(),
-        ("EndSession", _, _) => {
-            let number = parameters.remove("number").unwrap_or("0");
-            let session = format!("session {number}");
-            format!("revoke the access of {}", subject.unwrap_or(&session))
+    let operation = Operation::from_method(&entry.action);
+    let subject = operation.and_then(Operation::subject_field).and_then(|field| {
+        let value = parameters.remove(field)?;
+        let node = value.parse().ok().filter(|_| field == "node_id");
+        Some(node.map_or_else(|| value.to_owned(), node_name))
+    });
+    let action = match (operation, subject) {
+        (Some(Operation::StepDown), None) => "move the leadership".to_owned(),
+        (Some(operation @ Operation::EndSession), subject) => {
+            let session = format!("session {}", parameters.remove("number").unwrap_or("0"));
+            format!("{} {}", operation.words(), subject.unwrap_or(session))
         }
-        (_, Some((_, words, _)), Some(subject)) => format!("{words} {subject}"),
-        (_, Some((_, words, _)), None) => (*words).to_owned(),
-        (action, None, _) => split_words(action),
+        (Some(operation @ Operation::AcknowledgeOutages), _) | (Some(operation), None) => {
+            operation.words().to_owned()
+        }
+        (Some(operation), Some(subject)) => format!("{} {subject}", operation.words()),
+        (None, _) if entry.action == "PostForm" => "send a form".to_owned(),
+        (None, _) => split_words(&entry.action),
     };
     let details =
         parameters.into_iter().filter_map(|(name, value)| describe_parameter(name, value));
@@ -70,7 +51,7 @@ pub fn describe_audit_action(entry: &v1::AuditEntry) -> String {
     }
 }
 
-/// Turns `SaveBackup` into `save backup`.
+/// Turns `SignIn` into `sign in`.
 fn split_words(action: &str) -> String {
     let mut words = String::new();
     for letter in action.chars() {
@@ -146,7 +127,7 @@ mod tests {
             (
                 "FenceNode",
                 &[("node_id", "2"), ("powered_off", "true")],
-                "fence node 2 (powered off)",
+                "fence node n2 (powered off)",
             ),
             ("InstallEntitlement", &[("entitlement", "(6 bytes)")], "install an entitlement"),
             (
@@ -166,7 +147,7 @@ mod tests {
             let parameters = parameters.iter().map(|&(name, value)| (name.into(), value.into()));
             let (action, parameters) = (action.to_owned(), parameters.collect());
             let entry = v1::AuditEntry { action, parameters, ..Default::default() };
-            assert_eq!(describe_audit_action(&entry), expected);
+            assert_eq!(describe_audit_action(&entry, |id| format!("n{id}")), expected);
         }
     }
 }

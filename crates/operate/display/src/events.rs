@@ -1,105 +1,130 @@
-//! The events of a failover in an operator's words.
-//!
-//! The API's texts name leases, epochs, terms and the numbers of a site's outages. Programs may read
-//! them, so they stay as they are, and screens show these sentences instead.
+//! The types of events. A node words each event, and screens choose and color events by their type.
 
+use leasehold_pages::Tone;
 use leasehold_wire::v1;
 
-use crate::{format_duration, parse_duration_ms};
+macro_rules! event_types {
+    ($($variant:ident: $name:literal, $tone:ident $(, $label:literal)?;)*) => {
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum EventType {
+            $($variant,)*
+        }
 
-/// The kinds of events by which screens follow a failover.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FailoverEvent {
-    NodeUp,
-    NodeDown,
-    NodeStopped,
-    NodeIsolated,
-    NodeReconnected,
-    NodeFenced,
-    NewLeader,
-    SiteDown,
-    SiteUp,
-    SiteRecovered,
-    SiteDrained,
-    BackupActivated,
-}
+        impl EventType {
+            /// Returns `None` for an event of a newer node.
+            #[must_use]
+            pub fn of(event: &v1::Event) -> Option<Self> {
+                match event.kind.as_str() {
+                    $($name => Some(Self::$variant),)*
+                    _ => None,
+                }
+            }
 
-impl FailoverEvent {
-    /// Returns `None` for an event of another kind.
-    #[must_use]
-    pub fn of(event: &v1::Event) -> Option<Self> {
-        Some(match event.kind.as_str() {
-            "lease.opened" => Self::NodeUp,
-            "lease.ended" => Self::NodeDown,
-            "lease.closed" => Self::NodeStopped,
-            "node.alone" => Self::NodeIsolated,
-            "node.heard" => Self::NodeReconnected,
-            "node.fenced" => Self::NodeFenced,
-            "node.leads" => Self::NewLeader,
-            "site.down" => Self::SiteDown,
-            "site.up" => Self::SiteUp,
-            "site.well" => Self::SiteRecovered,
-            "site.drained" => Self::SiteDrained,
-            "set.activated" => Self::BackupActivated,
-            _ => return None,
-        })
-    }
-
-    #[must_use]
-    pub fn is_kind_of(self, event: &v1::Event) -> bool {
-        Self::of(event) == Some(self)
-    }
-}
-
-/// Most events of other kinds keep the API's text.
-#[must_use]
-pub fn describe_event(event: &v1::Event) -> String {
-    let v1::Event { text, node_id: node, site, set, .. } = event;
-    let Some(kind) = FailoverEvent::of(event) else {
-        return match event.kind.as_str() {
-            "outage.ended" => text.split_once(": ").map_or(&**text, |(_, rest)| rest).to_owned(),
-            "outage.acknowledged" => "an operator acknowledged the cluster's outages".to_owned(),
-            _ => text.clone(),
-        };
+            fn row(self) -> (&'static str, Tone, &'static [&'static str]) {
+                match self {
+                    $(Self::$variant => ($name, Tone::$tone, &[$($label)?]),)*
+                }
+            }
+        }
     };
-    match kind {
-        FailoverEvent::NodeUp => format!("node {node} is up"),
-        FailoverEvent::NodeDown => format!("node {node} is down"),
-        FailoverEvent::NodeStopped => format!("node {node} was stopped"),
-        FailoverEvent::NodeIsolated => {
-            format!("node {node} is down or isolated, and keeps its own site's units")
-        }
-        FailoverEvent::NodeReconnected => format!("node {node} is up, and no longer isolated"),
-        FailoverEvent::NodeFenced => text.split(';').next().unwrap_or_default().to_owned(),
-        FailoverEvent::NewLeader => format!("node {node} became the leader"),
-        FailoverEvent::SiteDown => format!("site {site} is down"),
-        FailoverEvent::SiteUp => format!("site {site} is up again"),
-        FailoverEvent::SiteRecovered => format!("site {site} has stayed up, so its failover ends"),
-        FailoverEvent::SiteDrained => with_readable_duration(text).unwrap_or_else(|| text.clone()),
-        FailoverEvent::BackupActivated => format!("backup set {set} is active"),
+}
+
+// The name for scripts, which never changes, the tone, and the label in timelines and charts.
+event_types! {
+    CertificateRevoked: "certificate.revoked", Plain;
+    CloudAccepted: "cloud.accepted", Plain;
+    CloudCertificate: "cloud.certificate", Plain;
+    CloudCode: "cloud.code", Plain;
+    CloudCodeRefused: "cloud.code-refused", Warn;
+    CloudEnrolled: "cloud.enrolled", Plain;
+    CloudFork: "cloud.fork", Bad;
+    CloudIdentity: "cloud.identity", Plain;
+    CloudKeys: "cloud.keys", Plain;
+    CloudRefused: "cloud.refused", Warn;
+    CloudRetired: "cloud.retired", Bad;
+    CloudUrls: "cloud.urls", Plain;
+    ClusterFounded: "cluster.founded", Plain;
+    ClusterLeaderless: "cluster.leaderless", Bad;
+    ClusterLevel: "cluster.level", Plain;
+    ClusterRecovered: "cluster.recovered", Warn, "Cluster recovered";
+    ClusterReopened: "cluster.reopened", Plain;
+    ClusterSplitBrain: "cluster.split-brain", Bad;
+    ClusterTimings: "cluster.timings", Plain;
+    ClusterTwoSites: "cluster.two_sites", Plain;
+    ContactLapsed: "contact.lapsed", Bad, "Contact with the vendor lapsed";
+    ContactOverdue: "contact.overdue", Warn;
+    ContactRestored: "contact.restored", Plain;
+    EntitlementInstalled: "entitlement.installed", Plain, "Entitlement installed";
+    EvictionOrdered: "eviction.ordered", Warn, "Calls evicted";
+    LeaseClosed: "lease.closed", Warn, "{} stopped";
+    LeaseEnded: "lease.ended", Bad, "{} declared down";
+    LeaseOpened: "lease.opened", Good, "{} came up";
+    LogSkipped: "log.skipped", Bad;
+    NodeAddress: "node.address", Plain;
+    NodeAdmitted: "node.admitted", Plain;
+    NodeAlone: "node.alone", Warn, "{} became isolated";
+    NodeBuild: "node.build", Plain;
+    NodeClockRight: "node.clock-right", Plain;
+    NodeClockWrong: "node.clock-wrong", Warn;
+    NodeContested: "node.contested", Bad;
+    NodeFenced: "node.fenced", Warn, "{} fenced";
+    NodeGone: "node.gone", Plain;
+    NodeHeard: "node.heard", Good, "{} reconnected";
+    NodeLeads: "node.leads", Good, "{} became the leader";
+    NodeMoved: "node.moved", Plain;
+    NodePromoted: "node.promoted", Plain;
+    NodeRemoved: "node.removed", Plain;
+    NodeRenamed: "node.renamed", Plain;
+    NodeRestored: "node.restored", Plain;
+    NodeStarted: "node.started", Plain;
+    NodeStopped: "node.stopped", Plain;
+    NodeUnfenced: "node.unfenced", Good, "{} unfenced";
+    OutageAcknowledged: "outage.acknowledged", Plain;
+    OutageEnded: "outage.ended", Bad, "Outage ended";
+    OverrideLasts: "override.lasts", Warn;
+    PolicySet: "policy.set", Plain, "Policy changed";
+    SetActivated: "set.activated", Warn, "Backup set {} activated";
+    SetClosed: "set.closed", Warn, "Set {} grants nothing";
+    SetDraining: "set.draining", Plain, "Backup set {} stood down";
+    SetEnds: "set.ends", Warn;
+    SetOpened: "set.opened", Good, "Set {} began to grant";
+    SetPlaced: "set.placed", Plain, "Placement of set {} changed";
+    SetStandingBy: "set.standing-by", Plain, "Backup set {} back on standby";
+    SiteDown: "site.down", Bad, "Site {} declared down";
+    SiteDrainResumed: "site.drain-resumed", Plain;
+    SiteDrainSuspended: "site.drain-suspended", Warn;
+    SiteDrained: "site.drained", Warn, "Site {} drained";
+    SiteResumed: "site.resumed", Good, "Site {} resumed";
+    SiteUp: "site.up", Good, "Site {} came back";
+    SiteWell: "site.well", Plain;
+    UnitsThawed: "units.thawed", Good, "Frozen units of {} released";
+    UsageDropped: "usage.dropped", Warn;
+    UsageFull: "usage.full", Bad;
+    UsageJournal: "usage.journal", Warn;
+    UsageUnbilled: "usage.unbilled", Plain;
+}
+
+impl EventType {
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        self.row().0
     }
-}
 
-/// Turns `… for 14400 s: …` into `… for 4h: …`.
-fn with_readable_duration(text: &str) -> Option<String> {
-    let (before, rest) = text.split_once(" for ")?;
-    let (seconds, after) = rest.split_once(':')?;
-    Some(format!("{before} for {}:{after}", format_duration(parse_duration_ms(seconds)?)))
-}
+    /// Bad: callers may have suffered, or units are at risk. Warn: an operator should look.
+    #[must_use]
+    pub fn tone(self) -> Tone {
+        self.row().1
+    }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+    /// A few words about these nodes, sites or sets. Timelines and charts omit events that have none.
+    #[must_use]
+    pub fn label(self, names: &str) -> Option<String> {
+        self.row().2.first().map(|label| label.replace("{}", names))
+    }
 
-    #[test]
-    fn an_event_has_no_number_of_an_outage_and_no_long_count_of_seconds() {
-        for (kind, text, expected) in [
-            ("outage.ended", "cluster outage 3: no node could grant", "no node could grant"),
-            ("site.drained", "drained for 14400 s: it grants", "drained for 4h: it grants"),
-            ("site.drained", "drained: it grants", "drained: it grants"),
-        ] {
-            let event = v1::Event { kind: kind.into(), text: text.into(), ..Default::default() };
-            assert_eq!(describe_event(&event), expected);
-        }
+    /// Whether the event has one of these types.
+    #[must_use]
+    pub fn includes(types: &[Self], event: &v1::Event) -> bool {
+        Self::of(event).is_some_and(|own| types.contains(&own))
     }
 }

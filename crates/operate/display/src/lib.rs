@@ -15,7 +15,8 @@ mod events;
 mod exchanges;
 mod format;
 mod isolation;
-mod node_names;
+mod operations;
+mod preview;
 mod states;
 mod table;
 
@@ -28,6 +29,7 @@ pub use events::*;
 pub use exchanges::*;
 pub use format::*;
 pub use isolation::*;
-pub use node_names::*;
+pub use operations::*;
+pub use preview::*;
 pub use states::*;
 pub use table::*;

@@ -7,6 +7,7 @@
 //! `Unspecified` is also how a value from a newer node is decoded. Most names report it as
 //! `unknown`, while most labels fall back to one of the known states.
 
+use leasehold_pages::Tone;
 use leasehold_wire::v1::{self, ContactState, LeaseState, NodeRole, SetKind, SetState};
 
 use crate::{format_enum_name, format_minutes};
@@ -30,29 +31,28 @@ pub fn lease_state_name(lease: LeaseState) -> &'static str {
 /// A node is up or down, whatever its lease does. Without a leader, no lease is renewed, so only
 /// whether a node answers counts. One that doesn't may be healthy, if the answering node is cut off.
 #[must_use]
-pub fn node_state_label(
+pub fn node_state(
     node: &v1::NodeStatus,
     leaderless: Option<&v1::Leaderless>,
-) -> &'static str {
+) -> (Tone, &'static str) {
     let answers = leaderless.map(|leaderless| {
         let voter = leaderless.voters.iter().find(|voter| voter.node_id == node.node_id);
         voter.map(|voter| voter.answers)
     });
     match (node.lease(), answers) {
-        (LeaseState::Removed, _) => "removed",
-        (LeaseState::Fenced, Some(Some(true))) => "up, fenced",
-        (LeaseState::Fenced, _) if node.is_up => "up, fenced",
-        (LeaseState::Fenced, _) => "fenced",
-        (_, Some(None)) => "not known",
-        (_, Some(Some(true))) | (LeaseState::Live, None) => "up",
-        (_, Some(Some(false))) => "unreachable",
-        (LeaseState::Alone, None) => "down or isolated",
-        (LeaseState::None | LeaseState::Ended, None) if node.is_up => "starting",
-        (LeaseState::Silent, None) if node.is_up => "up",
-        (
-            LeaseState::Silent | LeaseState::Ended | LeaseState::None | LeaseState::Unspecified,
-            None,
-        ) => "down",
+        (LeaseState::Removed, _) => (Tone::Plain, "removed"),
+        (LeaseState::Fenced, _) if node.is_up || answers == Some(Some(true)) => {
+            (Tone::Warn, "up, fenced")
+        }
+        (LeaseState::Fenced, _) => (Tone::Warn, "fenced"),
+        (_, Some(None)) => (Tone::Plain, "not known"),
+        // Without a leader, a node that is up may still grant nothing.
+        (_, Some(Some(true))) => (Tone::Plain, "up"),
+        (_, Some(Some(false))) => (Tone::Bad, "unreachable"),
+        (LeaseState::Alone, None) => (Tone::Bad, "down or isolated"),
+        (LeaseState::None | LeaseState::Ended, None) if node.is_up => (Tone::Warn, "starting"),
+        (lease, None) if node.is_up || lease == LeaseState::Live => (Tone::Good, "up"),
+        (_, None) => (Tone::Bad, "down"),
     }
 }
 
@@ -212,14 +212,6 @@ pub fn contact_state_label(contact: ContactState) -> &'static str {
     }
 }
 
-/// Points an operator to `leasehold recover`, if these voters don't answer and the others are no
-/// quorum.
-#[must_use]
-pub fn recovery_advice(silent_voters: &[u64]) -> String {
-    let lost: Vec<String> = silent_voters.iter().map(u64::to_string).collect();
-    format!("If they stay away, see `leasehold recover --lost {} --dry-run`", lost.join(","))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -230,7 +222,7 @@ mod tests {
             let lease = LeaseState::Fenced.into();
             let node =
                 v1::NodeStatus { lease, is_up, site: "east".to_owned(), ..Default::default() };
-            assert_eq!(node_state_label(&node, None), label);
+            assert_eq!(node_state(&node, None).1, label);
             let status = v1::StatusResponse { nodes: vec![node], ..Default::default() };
             assert_eq!(["east", "west"].map(|site| is_site_fenced(&status, site)), [is_up, false]);
         }

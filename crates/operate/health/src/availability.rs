@@ -3,6 +3,8 @@
 //! The admin API counts units by *pool*, which is one feature of one license set. Operators think in
 //! features, so [`FeatureAvailability`] adds up the pools of each feature.
 
+use std::cmp::Reverse;
+
 use leasehold_wire::v1;
 
 /// The units of a feature in all license sets.
@@ -33,6 +35,8 @@ pub struct FeatureAvailability {
     pub on_standby: u64,
     /// The part of `entitled` that active backup sets add.
     pub from_backup_sets: u64,
+    /// The part of `entitled` that is not bought, but billed by use.
+    pub from_burst_sets: u64,
 }
 
 fn free_units(pool: &v1::PoolStatus, status: &v1::StatusResponse) -> u64 {
@@ -89,8 +93,10 @@ impl FeatureAvailability {
         match (pool.withheld_reason, pool.state()) {
             (0, v1::SetState::Active) => {
                 self.entitled += pool.entitled;
-                if pool.kind() == v1::SetKind::Backup {
-                    self.from_backup_sets += pool.entitled;
+                match pool.kind() {
+                    v1::SetKind::Backup => self.from_backup_sets += pool.entitled,
+                    v1::SetKind::Burst => self.from_burst_sets += pool.entitled,
+                    v1::SetKind::Production | v1::SetKind::Unspecified => {}
                 }
                 self.free += free;
                 self.free_reserved = self.free_reserved.saturating_add(pool.free_reserved);
@@ -108,6 +114,15 @@ impl FeatureAvailability {
     pub fn utilization_per_mille(&self) -> u64 {
         ((self.entitled - self.free) * 1_000).checked_div(self.entitled).unwrap_or(0)
     }
+
+    /// Sorts the features of which callers get the least first.
+    pub fn scarcity(&self) -> Reverse<(bool, u64)> {
+        let is_out = self.has_ended
+            || self.is_exhausted()
+            || !self.ended_sites.is_empty()
+            || !self.exhausted_sites.is_empty();
+        Reverse((is_out, self.utilization_per_mille()))
+    }
 }
 
 #[cfg(test)]
@@ -121,5 +136,7 @@ mod tests {
             v1::PoolStatus { entitled: 5, in_use: 1, held_back: 3, state, ..Default::default() };
         let feature = FeatureAvailability::from_pools(&[&pool], &v1::StatusResponse::default());
         assert_eq!((feature.in_use, feature.held_back, feature.free), (1, 3, 1));
+        let ended = FeatureAvailability { has_ended: true, ..Default::default() };
+        assert!(ended.scarcity() < feature.scarcity());
     }
 }

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use leasehold_display::{NodeNames, format_local_time};
+use leasehold_display::format_local_time;
 use leasehold_wire::v1::{self, LeaseState};
 
 use crate::availability::can_grant;
@@ -119,12 +119,6 @@ impl ClusterOverview {
         nodes.get(nodes.binary_search_by_key(&id, |node| node.node_id).ok()?)
     }
 
-    /// Replaces the ids of nodes in a text by their names.
-    pub fn name_nodes(&self, text: &str) -> String {
-        NodeNames::from_iter(self.status.nodes.iter().map(|node| (node.node_id, node.name.clone())))
-            .in_text(text)
-    }
-
     pub fn node_name(&self, id: u64) -> String {
         self.node(id).map_or_else(|| format!("node {id}"), |node| node.name.clone())
     }
@@ -139,6 +133,14 @@ impl ClusterOverview {
     /// A time with its zone's offset.
     pub fn format_time(&self, unix_ms: i64) -> String {
         format_local_time(unix_ms, &self.time_zone)
+    }
+
+    /// Like [`ClusterOverview::format_time`], without the date.
+    pub fn format_clock(&self, unix_ms: i64) -> String {
+        let is_utc = self.time_zone.iana_name() == Some("UTC");
+        let time = Timestamp::from_millisecond(unix_ms).unwrap_or_default();
+        let pattern = if is_utc { "%H:%M:%S UTC" } else { "%H:%M:%S%:z" };
+        time.to_zoned_datetime(self.time_zone.clone()).strftime(pattern).to_string()
     }
 
     /// Whether the leader is missing only for an ordinary election: a quorum answers, and the leases

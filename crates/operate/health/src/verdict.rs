@@ -2,11 +2,11 @@
 
 use leasehold_display::{
     SiteState, describe_isolated_service, describe_lockout, describe_present_outage,
-    describe_recent_callers, format_list, format_some, is_site_fenced, to_sentence,
+    describe_recent_callers, format_count, format_list, format_some, is_site_fenced, to_sentence,
 };
 use leasehold_wire::v1::{self, CallerCondition, LeaseState};
 
-use crate::concerns::harm_sentence;
+use crate::rules::harm_sentence;
 use crate::{CheckoutFlows, ClusterOverview, Grade};
 
 #[derive(Clone, Debug)]
@@ -146,10 +146,12 @@ impl ClusterOverview {
             [(site, state)] => {
                 let hosts =
                     format_list(CheckoutFlows::new(self).leaving(site).map(|(host, _)| host));
-                let calls = if hosts.is_empty() {
-                    hosts
-                } else {
-                    format!(", and its calls run at {hosts}")
+                let record = self.status.sites.iter().find(|it| it.name == *site);
+                let staying = record.filter(|it| it.live_nodes > 0).map_or(0, |it| it.checkouts);
+                let calls = match staying {
+                    0 if hosts.is_empty() => hosts,
+                    0 => format!(", and its calls run at {hosts}"),
+                    count => format!(", and still has {}", format_count(count, "running call")),
                 };
                 let state =
                     if is_site_fenced(&self.status, site) { "fenced" } else { state.label() };
@@ -172,6 +174,8 @@ impl ClusterOverview {
             Some("this node belongs to no cluster")
         } else if self.status.typed_warnings.iter().any(is_below_floor) {
             Some("the cluster's format level must rise first")
+        } else if self.status.closed_for_ms.is_some() {
+            Some("the cluster was rebuilt, and waits until older checkouts have ended")
         } else if self.status.entitlement_serial == 0 {
             Some("no entitlement is installed")
         } else if self.cloud.contact() == v1::ContactState::Lapsed {
@@ -255,7 +259,17 @@ mod tests {
     fn the_verdict_is_good_only_if_calls_get_licenses_everywhere() {
         type Change = fn(&mut v1::StatusResponse);
         // A change to a healthy status, and the expected grade and end of the verdict.
-        let cases: [(Change, Grade, &str); 13] = [
+        let cases: [(Change, Grade, &str); 15] = [
+            (|status| status.closed_for_ms = Some(1), Grade::Bad, "older checkouts have ended."),
+            (
+                |status| {
+                    move_calls_to_west(status);
+                    let east = &mut status.sites[0];
+                    (east.live_nodes, east.drained, east.checkouts) = (1, true, 9);
+                },
+                Grade::Warn,
+                "Site east is drained, and still has 9 running calls.",
+            ),
             (end_contract_of_tts, Grade::Bad, "except for tts."),
             (end_contract_of_west, Grade::Bad, "except for cpa at west."),
             (move_calls_to_west, Grade::Warn, "Site east is down, and its calls run at west."),

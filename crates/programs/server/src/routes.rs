@@ -8,7 +8,7 @@ use std::sync::{Arc, LazyLock};
 
 use futures::future::Either;
 use leasehold_actor::{BoxError, CancellationToken};
-use leasehold_admin::access::{ADMIN_SERVICES, AccessLayer, required_role};
+use leasehold_admin::access::{ADMIN_SERVICES, AccessLayer};
 use leasehold_admin::doctor::service::DoctorService;
 use leasehold_admin::monitor::LICENSING_SERVICE;
 use leasehold_admin::routes::unguarded_routes;
@@ -127,7 +127,6 @@ impl OperatorsApi {
         };
         let router = leasehold_dashboard::router(DashboardBackend {
             services,
-            required_role,
             node_id: access.node.0,
             record_audit: Arc::new(move |entry| access.record(entry)),
             sessions,

@@ -39,19 +39,19 @@ impl FailureDomain {
         }
     }
 
+    /// Such as `east` or `node east-1`.
+    #[must_use]
+    pub fn name(&self, ledger: &Ledger) -> String {
+        match self {
+            Self::Site(site) => site.to_string(),
+            Self::Node(node) => format!("node {}", ledger.node_name(*node)),
+        }
+    }
+
     fn site<'a>(&'a self, ledger: &'a Ledger) -> Option<&'a SiteName> {
         match self {
             Self::Site(site) => Some(site),
             Self::Node(node) => ledger.site_of(*node),
-        }
-    }
-}
-
-impl std::fmt::Display for FailureDomain {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Site(site) => write!(f, "{site}"),
-            Self::Node(node) => write!(f, "node {node}"),
         }
     }
 }
@@ -405,10 +405,22 @@ impl<'a> LossScenario<'a> {
         for name in self.activated_sets() {
             sets.set_state(name, SetState::Active);
         }
-        if !keeps_quorum && self.autonomous_sets().iter().any(|(_, set)| set.is_unlimited()) {
+        if !self.suspended_drains().is_empty()
+            || (!keeps_quorum && self.autonomous_sets().iter().any(|(_, set)| set.is_unlimited()))
+        {
             sets.ignore_drains();
         }
         sets
+    }
+
+    /// The drained sites that would grant again, because no other site would be left.
+    #[must_use]
+    pub fn suspended_drains(self) -> BTreeSet<&'a SiteName> {
+        let remaining = remaining_sites(self.ledger, self.lost);
+        let mut undrained = self.ledger.sites().filter(|(_, site)| !site.is_drained());
+        let is_suspended =
+            self.keeps_quorum && !undrained.any(|(name, _)| remaining.contains(name));
+        if is_suspended { remaining } else { BTreeSet::new() }
     }
 
     /// The licenses that the lost nodes hold, and that are not frozen yet.

@@ -8,7 +8,7 @@ use leasehold_ledger::command::{Command, CommandOutcome, CommandRefusal};
 use leasehold_ledger::id::{FeatureId, SetName, SiteName};
 use leasehold_ledger::{ActivationCause, Ledger, Placement, SetState};
 
-use crate::loss::VoterHealth;
+use crate::loss::{ReportsByNode, VoterHealth};
 
 /// A change in whether the nodes of `site` may draw units from the license set `set`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -134,6 +134,72 @@ pub fn capacity_changes(
         CapacityChange { site: (*site).clone(), feature: (*feature).clone(), before, after }
     });
     changes.filter(|change| change.before != change.after).collect()
+}
+
+/// What a command leaves of a feature, for the calls that run now and those that follow them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Supply {
+    /// The units that nodes can grant or have granted. Frozen ones are not among them.
+    pub before: u64,
+    pub after: u64,
+    pub in_use: u64,
+}
+
+impl Supply {
+    /// How many of the units in use could not be granted again. `None`: some would be free, or the command takes none.
+    #[must_use]
+    pub fn lacking(&self) -> Option<u64> {
+        self.in_use.checked_sub(self.after).filter(|_| self.after < self.before)
+    }
+}
+
+/// The supply of each feature at one site, or with `None` in the whole cluster.
+#[must_use]
+pub fn supplies<'a>(
+    [before, after]: [&'a Ledger; 2],
+    voters: &VoterHealth,
+    reports: &ReportsByNode<'_>,
+    site: Option<&SiteName>,
+) -> BTreeMap<&'a FeatureId, Supply> {
+    let [old, new] = [before, after].map(|ledger| usable_units(ledger, voters, reports, site));
+    let mut supplies = BTreeMap::from_iter(old.into_iter().map(|(feature, before)| {
+        (feature, Supply { before, after: new.get(feature).copied().unwrap_or(0), in_use: 0 })
+    }));
+    let here = reports.iter().filter(|(node, _)| site.is_none() || before.site_of(**node) == site);
+    for (pool, used) in here.flat_map(|(_, report)| &report.pools) {
+        let feature = before.pools().get(pool).map(|pool| &pool.spec.feature);
+        if let Some(supply) = feature.and_then(|feature| supplies.get_mut(feature)) {
+            supply.in_use = supply.in_use.saturating_add(used.in_use);
+        }
+    }
+    supplies
+}
+
+fn usable_units<'a>(
+    ledger: &'a Ledger,
+    voters: &VoterHealth,
+    reports: &ReportsByNode<'_>,
+    site: Option<&SiteName>,
+) -> BTreeMap<&'a FeatureId, u64> {
+    let mut sites = granting_sites(ledger, voters);
+    sites.retain(|other| site.is_none_or(|site| site == *other));
+    let live = reports.iter().filter(|(node, _)| ledger.is_live_and_connected(**node));
+    let held_back = live.flat_map(|(_, report)| &report.held_back).map(|(id, units)| (*id, *units));
+    let mut out_of_reach = BTreeMap::new();
+    for (pool, units) in ledger.isolated_units().map(|(id, it)| (id, it.get())).chain(held_back) {
+        let sum: &mut u64 = out_of_reach.entry(pool).or_default();
+        *sum = sum.saturating_add(units);
+    }
+    let mut usable = BTreeMap::new();
+    for (id, pool) in ledger.pools() {
+        if sites.iter().any(|site| ledger.sets().check_draw(&pool.spec, site).is_ok()) {
+            let frozen = ledger.pool_totals(*id).map_or(0, |totals| totals.frozen.get());
+            let missing = frozen.saturating_add(out_of_reach.get(id).copied().unwrap_or(0));
+            *usable.entry(&pool.spec.feature).or_default() +=
+                pool.spec.entitled.get().saturating_sub(missing);
+        }
+    }
+    usable
 }
 
 /// The sites whose right to *draw* from a set, to take its free units, differs between the two ledgers.

@@ -95,6 +95,7 @@ pub use observer::ReportedFailure;
 pub use start_check::{NodeOffer, SiteFeatures};
 pub use status::{FeatureCounters, GrantorCounters, GrantorStatus};
 pub use tenants::recent_requests::RecentRequest;
+pub use units::pool_directory::features_sent_elsewhere;
 pub use unlimited::isolation::{Isolation, LocalDecisions};
 pub use unlimited::record::{AutonomyRecord, PlannedStop};
 

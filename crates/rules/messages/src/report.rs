@@ -108,6 +108,9 @@ pub struct SetupReport {
     pub unscraped_ms: u64,
     /// How often they were read since its start.
     pub scrapes: u64,
+    /// For how long the process has stood still in the last [`HEALTH_WINDOW_S`](crate::activity::HEALTH_WINDOW_S).
+    #[serde(default)]
+    pub paused_ms: u64,
 }
 
 /// What a node reports about tenants. It has its default without a policy.

@@ -172,7 +172,7 @@ async fn connect(address: &str, tls: Option<ClientTlsConfig>) -> Channel {
 }
 
 /// Sends one checkout, and returns its receipt if it is granted.
-async fn request_units(
+pub async fn request_units(
     engine: &mut LicensingClient<Channel>,
     feature: &str,
     units: u64,

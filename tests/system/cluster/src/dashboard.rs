@@ -45,6 +45,12 @@ impl Dashboard {
         self.curl(cluster, path, &["-b", "jar"])
     }
 
+    /// Sends a form, and returns the HTML of the answer.
+    pub fn post(self, cluster: &Cluster, path: &str, fields: &str) -> String {
+        let origin = format!("Origin: http://{}", self.address);
+        self.curl(cluster, path, &["-b", "jar", "-H", &origin, "-d", fields])
+    }
+
     fn curl(self, cluster: &Cluster, path: &str, options: &[&str]) -> String {
         let mut curl = Command::new("curl");
         curl.args(["-s", "-m", "30", "--noproxy", "*"])

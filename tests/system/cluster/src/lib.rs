@@ -50,6 +50,7 @@ pub use assertions::{
     assert_not_over_issued_together,
 };
 pub use cli::{CliOutput, run_admin, run_cli, run_engine_cli, run_engine_cli_as, run_offline_cli};
+pub use clients::request_units;
 pub use cluster::Cluster;
 pub use command::{assert_installed, compile_preload_library, run_command};
 pub use dashboard::Dashboard;

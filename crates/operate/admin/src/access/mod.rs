@@ -18,6 +18,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http_body_util::{BodyExt, Full};
 use leasehold_clock::Clock;
+use leasehold_display::required_role;
 use leasehold_ledger::id::{NodeId, ShortText};
 use leasehold_node::actors::audit::AuditHandle;
 use leasehold_transport::{CertificateHolder, GrpcFrameTracker, PeerInfo, Role};
@@ -29,7 +30,7 @@ use tonic::codegen::http::{Extensions, Request, Response};
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
-pub use methods::{ADMIN_SERVICES, required_role};
+pub use methods::ADMIN_SERVICES;
 
 /// An extension of a response. It gives the audit entry the name of what the request only numbers.
 #[derive(Clone)]
@@ -87,7 +88,7 @@ where
         // clone in its place.
         let clone = self.inner.clone();
         let mut inner = replace(&mut self.inner, clone);
-        let required = required_role(request.uri().path());
+        let required = required_role(method_name(request.uri().path()));
         let peer = request.extensions().get::<PeerInfo>();
         let role = Role::highest_operator_role(peer.and_then(|peer| peer.identity.as_deref()));
         // Methods that require only `Viewer` are read-only, and every role may call them. Such a

@@ -56,10 +56,13 @@ impl LeaderTracker {
     }
 
     /// Why the path to the leader counts as failing, if it does.
-    pub(super) fn network_failure(&self) -> Option<String> {
-        (self.returns.len() >= MAX_RETURNS).then(|| {
-            "run `leasehold doctor`, which also finds paths that drop large packets".to_owned()
-        })
+    pub(super) fn network_failure(&self, has_paused: bool) -> Option<String> {
+        let cause = if has_paused {
+            "its process has stood still: check its machine, not the network"
+        } else {
+            "run `leasehold doctor`, which also finds paths that drop large packets"
+        };
+        (self.returns.len() >= MAX_RETURNS).then(|| cause.to_owned())
     }
 }
 
@@ -78,7 +81,7 @@ mod tests {
                 tracker.record(now, None, term, false);
                 tracker.record(now, Some(NodeId(1)), term, false);
             }
-            assert_eq!(tracker.network_failure().is_some(), is_failing, "{period_ms}");
+            assert_eq!(tracker.network_failure(false).is_some(), is_failing, "{period_ms}");
         }
     }
 }

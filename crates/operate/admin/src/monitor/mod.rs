@@ -13,6 +13,7 @@ mod describe;
 mod disk;
 mod leader;
 mod oldest_checkouts;
+mod pauses;
 mod pools;
 mod publish;
 mod scrape;
@@ -100,7 +101,14 @@ impl Monitor {
     ///
     /// # Errors
     /// None.
-    pub async fn run(mut self, stop: CancellationToken) -> Result<(), BoxError> {
+    pub async fn run(self, stop: CancellationToken) -> Result<(), BoxError> {
+        tokio::select! {
+            never = pauses::watch(self.clock.clone(), self.context.observations.clone()) => never,
+            result = Box::pin(self.follow_node(stop)) => result,
+        }
+    }
+
+    async fn follow_node(mut self, stop: CancellationToken) -> Result<(), BoxError> {
         describe::all();
         let mut disk = disk::DiskMonitor::new(self.data_dir.clone(), self.disk_space.clone());
         let mut ticks = tokio::time::interval(TICK_INTERVAL);
@@ -127,7 +135,9 @@ impl Monitor {
                 self.context.consensus.status().term,
                 is_disk_stalled,
             );
-            self.dependencies.network.set_failure(leader_tracker.network_failure());
+            let mut has_paused = false;
+            self.context.observations.update_setup(|setup| has_paused = setup.paused_ms > 0);
+            self.dependencies.network.set_failure(leader_tracker.network_failure(has_paused));
             let grantor = self.context.grantor.subscribe_status().borrow().clone();
             self.update_observations();
             self.update_readiness(&grantor, leader.is_some());

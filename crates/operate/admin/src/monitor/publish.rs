@@ -238,7 +238,7 @@ fn sites_and_backups(ledger: &Ledger) {
 /// * Whether only nodes of other sites serve the site's engines.
 pub(super) fn sites(ledger: &Ledger, raft: &ConsensusStatus, reports: &NodeReports) {
     let reports = LiveReports::new(ledger, reports).reports;
-    let voters = crate::service::readiness::known_voters(ledger, raft);
+    let voters = crate::problems::layout::known_voters(ledger, raft);
     for (site, feature, units) in loss::unreplaced_units_by_site(ledger, &voters, &reports) {
         let labels = [("member_site", site.to_string()), ("feature", feature.to_string())];
         gauge!("leasehold_site_loss_uncovered_units", &labels).set(to_gauge(units));

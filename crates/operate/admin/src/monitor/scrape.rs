@@ -25,7 +25,7 @@ use super::pools::{PoolPage, PoolPeaks};
 use super::shortfalls::ShortfallCache;
 use super::{describe, publish, tenants};
 use crate::http::MetricsSource;
-use crate::service::clocks::wrong_clocks;
+use crate::problems::clocks::wrong_clocks;
 use crate::service::tenants::snapshot::TenantsSnapshot;
 
 /// How often the monitor asks the leader for the nodes' reports. A scrape never does, so it waits for no other node.

@@ -11,7 +11,7 @@ use leasehold_types::entitlement::Date;
 use metrics::gauge;
 
 use super::publish::{ms_to_seconds, to_gauge};
-use crate::service::warnings::EXPIRY_WARNING_DAYS;
+use crate::problems::licenses::EXPIRY_WARNING_DAYS;
 
 /// Memoizes the shortfalls. Computing them for many license sets is slow.
 /// So they are recomputed only if the date or the catalog version has changed. That version

@@ -4,15 +4,18 @@
 use std::time::Duration;
 
 use leasehold_analysis::loss::FailureDomain;
+use leasehold_analysis::preview::{dry_run, is_in_force};
 use leasehold_ledger::cloud::command::CloudCommand;
-use leasehold_ledger::command::{Command, CommandRefusal};
-use leasehold_ledger::id::{NodeId, SiteName};
-use leasehold_ledger::{HolderStep, Ledger, Replica};
+use leasehold_ledger::command::{Command, CommandOutcome, CommandRefusal, OperatorOrder};
+use leasehold_ledger::id::{NodeId, SetName, SiteName};
+use leasehold_ledger::{DrainOrder, HolderStep, Ledger, Replica};
 use leasehold_node::actors::node_context::NodeContext;
+use leasehold_node::membership::with_order;
 use leasehold_wire::v1::preview_change_request::Change;
 use leasehold_wire::{parse_field, v1};
 use tonic::{Request, Status};
 
+use super::orders::wait_until_applied;
 use super::orders::{carry_out, parse_order, refusal_status, require_cluster};
 use super::{cloud, level, timings};
 
@@ -27,11 +30,34 @@ pub(super) async fn make<T>(
     change: Change,
 ) -> Result<bool, Status> {
     let order = parse_order(request, reason)?;
+    let commands = context.consensus.read(|replica| commands(replica, &change))?;
+    if let [Command::ResumeSite { .. }, Command::DrainSite { .. }] = commands[..] {
+        return extend_drain(context, order, commands).await.map(|()| false);
+    }
     let mut was_so = true;
-    for command in context.consensus.read(|replica| commands(replica, &change))? {
+    for command in commands {
         was_so &= carry_out(context, order.clone(), command).await?;
     }
     Ok(was_so)
+}
+
+/// Ends a drain and begins the longer one in a single log entry, so that the site grants nothing in between.
+async fn extend_drain(
+    context: &NodeContext,
+    order: OperatorOrder,
+    commands: Vec<Command>,
+) -> Result<(), Status> {
+    // If only the first command were accepted, the drain would end.
+    let ledger = context.consensus.read(|replica| replica.ledger.clone());
+    let tried = commands.iter().try_fold(ledger, |ledger, command| dry_run(&ledger, command));
+    tried.map_err(|refusal| refusal_status(&refusal))?;
+    let ordered = commands.iter().map(|command| with_order(order.clone(), command.clone()));
+    if let Some(CommandOutcome::Refused(refusal)) = context.propose(ordered.collect()).await?.pop()
+    {
+        return Err(refusal_status(&refusal));
+    }
+    wait_until_applied(&context.consensus, |ledger| is_in_force(ledger, &commands[1])).await;
+    Ok(())
 }
 
 /// The leader makes the commands about nodes itself, because they go with a change of Raft's members.
@@ -41,24 +67,25 @@ pub(super) fn commands(replica: &Replica, change: &Change) -> Result<Vec<Command
         Change::FenceNode(request) => return Ok(fence_commands(ledger, request)),
         Change::UnfenceNode(request) => Command::Unfence { node: NodeId(request.node_id) },
         Change::RemoveNode(request) => Command::Remove { node: NodeId(request.node_id) },
-        Change::DrainSite(request) => Command::DrainSite {
-            site: parse_field("site", &request.site)?,
-            for_ms: parse_time_limit(request.for_ms)?,
-        },
+        Change::DrainSite(request) => return drain_commands(ledger, request),
         Change::ResumeSite(request) => {
             let site: SiteName = parse_field("site", &request.site)?;
             require_known(ledger, &FailureDomain::Site(site.clone()))?;
             // With this number, a delayed command can't end a newer drain.
-            let mut drains = ledger.sites().filter(|(name, _)| **name == site);
-            let drain =
-                drains.find_map(|(_, site)| Some(site.drain.as_ref()?.operator_override.number));
-            Command::ResumeSite { site, drain: drain.unwrap_or(0) }
+            let drain = drain_of(ledger, &site).map_or(0, |drain| drain.operator_override.number);
+            Command::ResumeSite { site, drain }
         }
-        Change::ActivateSet(request) => Command::Activate {
-            set: parse_field("set", &request.set)?,
-            for_ms: parse_time_limit(request.for_ms)?,
-            is_drill: request.drill,
-        },
+        Change::ActivateSet(request) => {
+            let set = parse_field("set", &request.set)?;
+            if !is_entitled(ledger, &set) {
+                return Err(refusal_status(&CommandRefusal::UnknownSet { set }));
+            }
+            Command::Activate {
+                set,
+                for_ms: parse_time_limit(request.for_ms)?,
+                is_drill: request.drill,
+            }
+        }
         Change::StandDownSet(request) => {
             Command::StandDown { set: parse_field("set", &request.set)? }
         }
@@ -75,6 +102,28 @@ pub(super) fn commands(replica: &Replica, change: &Change) -> Result<Vec<Command
         }
     };
     Ok(vec![command])
+}
+
+/// The ledger keeps a set that the entitlement has dropped, while nodes may hold its units.
+pub(super) fn is_entitled(ledger: &Ledger, set: &SetName) -> bool {
+    ledger.entitled_sets().iter().any(|entitled| entitled.name == *set)
+}
+
+fn drain_of<'a>(ledger: &'a Ledger, site: &SiteName) -> Option<&'a DrainOrder> {
+    ledger.sites().find(|(name, _)| *name == site)?.1.drain.as_ref()
+}
+
+/// A drain that ends later replaces the present one. The ledger refuses one that ends sooner.
+fn drain_commands(ledger: &Ledger, request: &v1::DrainSiteRequest) -> Result<Vec<Command>, Status> {
+    let site: SiteName = parse_field("site", &request.site)?;
+    let for_ms = parse_time_limit(request.for_ms)?;
+    let drain = Command::DrainSite { site: site.clone(), for_ms };
+    let end_ms = for_ms.map_or(u64::MAX, |for_ms| ledger.clock_ms().saturating_add(for_ms));
+    let shorter = drain_of(ledger, &site).filter(|present| {
+        present.until_ms.is_some_and(|until_ms| until_ms < end_ms) && !is_in_force(ledger, &drain)
+    });
+    let resume = shorter.map(|it| Command::ResumeSite { site, drain: it.operator_override.number });
+    Ok(resume.into_iter().chain([drain]).collect())
 }
 
 fn fence_commands(ledger: &Ledger, request: &v1::FenceNodeRequest) -> Vec<Command> {
@@ -108,4 +157,25 @@ pub(super) fn require_known(ledger: &Ledger, part: &FailureDomain) -> Result<(),
         FailureDomain::Site(_) | FailureDomain::Node(_) => return Ok(()),
     };
     Err(refusal_status(&refusal))
+}
+
+#[cfg(test)]
+mod tests {
+    use leasehold_node::testing::ledgers::{apply, ledger_with_backup};
+
+    use super::*;
+
+    #[test]
+    fn only_a_later_end_replaces_a_drain() {
+        const HOUR_MS: u64 = 3_600_000;
+        let mut ledger = ledger_with_backup(&["east", "west"]);
+        let site = "east".parse().unwrap();
+        apply(&mut ledger, &Command::DrainSite { site, for_ms: Some(2 * HOUR_MS) });
+        let count = |hours| {
+            let (site, for_ms) = ("east".to_owned(), hours * HOUR_MS);
+            let request = v1::DrainSiteRequest { site, for_ms, ..Default::default() };
+            drain_commands(&ledger, &request).unwrap().len()
+        };
+        assert_eq!([1, 2, 3, 0].map(count), [1, 1, 2, 2]);
+    }
 }

@@ -8,6 +8,8 @@
 
 use std::collections::BTreeSet;
 
+use leasehold_display::format_count;
+use leasehold_health::Problem;
 use leasehold_ledger::cloud::ContactState;
 use leasehold_ledger::id::SetName;
 use leasehold_ledger::shortfall::units_on;
@@ -15,9 +17,9 @@ use leasehold_ledger::{ExpiryKind, Ledger};
 use leasehold_types::entitlement::{Date, LicenseSet};
 use leasehold_wire::v1;
 
-use crate::service::set_warnings::unknown_sites;
+use crate::problems::licenses::terms;
+use crate::problems::sets::unknown_sites;
 use crate::service::sets;
-use crate::service::warnings::{missing_units, unplaced_successors};
 
 /// Compares the ledger before and after an entitlement is installed.
 pub(crate) fn build_preview(before: &Ledger, after: &Ledger) -> v1::PreviewEntitlementResponse {
@@ -26,11 +28,10 @@ pub(crate) fn build_preview(before: &Ledger, after: &Ledger) -> v1::PreviewEntit
     let mut warnings = Vec::new();
     if let Some(today) = after.today() {
         warnings.extend(reduction_warnings(old, new, today));
-        warnings.extend(missing_units(after, today));
-        warnings.extend(unplaced_successors(after, today));
     }
+    warnings.extend(terms(after, None).iter().map(Problem::message));
     warnings.extend(dropped_placement_warnings(before, new));
-    warnings.extend(unknown_sites(after).into_iter().map(|(_, text)| text));
+    warnings.extend(unknown_sites(after).iter().map(Problem::message));
     warnings.extend(no_contact_warning(after));
     v1::PreviewEntitlementResponse {
         serial: after.entitlement_serial().unwrap_or(0),
@@ -88,7 +89,7 @@ fn no_contact_warning(ledger: &Ledger) -> Option<String> {
     let consequence = if contact.state == ContactState::Lapsed {
         "grants no new licenses, even with this entitlement".to_owned()
     } else {
-        let days = format_days(left_ms.div_ceil(ledger.day_ms()));
+        let days = format_count(left_ms.div_ceil(ledger.day_ms()), "day");
         let last_day = ledger.today().and_then(|today| {
             Date::from_unix_ms(today.start_ms().saturating_add(left_ms).try_into().ok()?)
         });
@@ -103,10 +104,6 @@ fn no_contact_warning(ledger: &Ledger) -> Option<String> {
         "without contact with its vendor, this cluster {consequence}: {remedy}, or ask the vendor \
          for an entitlement with more `contact_days`"
     ))
-}
-
-fn format_days(days: u64) -> String {
-    if days == 1 { "1 day".to_owned() } else { format!("{days} days") }
 }
 
 #[cfg(test)]

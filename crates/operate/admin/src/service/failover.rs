@@ -12,7 +12,6 @@
 
 use leasehold_analysis::loss::FailureDomain;
 use leasehold_clock::Clock;
-use leasehold_display::format_some;
 use leasehold_ledger::command::Command;
 use leasehold_ledger::id::{NodeId, SetName, SiteName};
 use leasehold_ledger::time::Moment;
@@ -28,7 +27,7 @@ use leasehold_wire::v1::preview_change_request::Change;
 use leasehold_wire::{parse_field, v1};
 use tonic::{Request, Response, Status};
 
-use crate::service::changes::{self, require_known};
+use crate::service::changes::{self, is_entitled, require_known};
 use crate::service::orders::{carry_out, parse_order};
 use crate::service::placement::{placement_from_wire, placement_warnings, wire_override};
 use crate::service::preview::Trial;
@@ -238,14 +237,6 @@ impl FailoverService {
         if let Some((lost, departure)) = departure
             && let Ok(loss) = self.analyze_loss(&lost, departure).await
         {
-            // Running calls take their frozen units along.
-            let lacking = loss.losses.iter().filter(|it| it.uncovered > it.frozen);
-            let lacking = format_some(
-                lacking.map(|it| format!("{} of {}", it.uncovered - it.frozen, it.feature)),
-            );
-            warnings.extend(
-                (!lacking.is_empty()).then(|| format!("Running calls would lack {lacking}.")),
-            );
             warnings.extend(loss.warnings);
         }
         let preview = trial.preview(warnings);
@@ -273,7 +264,9 @@ pub(crate) fn build_response(replica: &Replica, now: Moment) -> v1::ShowFailover
     let healthy_needed_ms = ledger.steady_after_ms();
     let sites =
         ledger.sites().map(|(name, site)| wire_site(name, site, clock_ms, healthy_needed_ms));
-    let backups = ledger.sets().iter().filter(|(_, set)| set.kind == SetKind::Backup);
+    let backups = ledger.sets().iter().filter(|(name, set)| {
+        set.kind == SetKind::Backup && (set.state != SetState::Standby || is_entitled(ledger, name))
+    });
     v1::ShowFailoverResponse {
         sites: sites.collect(),
         sets: backups.map(|(name, set)| wire_backup(ledger, name, set, clock_ms)).collect(),

@@ -15,29 +15,23 @@ pub(crate) mod callers;
 pub mod certification;
 mod changes;
 pub(crate) mod client_certificates;
-pub(crate) mod clocks;
 pub mod cloud;
 pub mod dashboard;
 pub mod engines;
 mod entitlement_preview;
 mod events;
 pub mod failover;
-mod fault_tolerance;
 pub mod history;
 pub(crate) mod isolation;
 mod leader;
 mod level;
-mod member_warnings;
 mod orders;
 mod placement;
 pub mod policy;
 mod pool_status;
 mod preview;
-pub(crate) mod readiness;
 pub mod recovery;
-mod set_warnings;
 pub(crate) mod sets;
-mod setup_warnings;
 pub(crate) mod status;
 pub mod tenant_usage;
 pub mod tenants;
@@ -45,7 +39,6 @@ mod timings;
 mod two_sites;
 pub mod usage;
 mod vendor_file;
-pub(crate) mod warnings;
 mod what_if;
 
 use std::time::Duration;
@@ -78,6 +71,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use vendor_file::parse_envelope;
+
+use crate::problems::members::kept_units_notice;
 
 /// How many events are buffered for one reader. A slow reader gets backpressure: the stream waits.
 const EVENTS_BUFFER_CAPACITY: usize = 64;
@@ -299,7 +294,7 @@ impl Admin for AdminService {
         let audit_entry = request.extensions().get::<v1::AuditEntry>().cloned();
         let removal = self.membership.hand_over_and_remove(NodeId(*node_id), order, audit_entry);
         let (was_member, mut warnings) = removal.await?;
-        let kept = |ledger: &Ledger| member_warnings::kept_units_notice(ledger, NodeId(*node_id));
+        let kept = |ledger: &Ledger| kept_units_notice(ledger, NodeId(*node_id));
         warnings.extend(self.context.consensus.read(|replica| kept(&replica.ledger)));
         Ok(Response::new(v1::RemoveNodeResponse { warnings, was_so: !was_member }))
     }
@@ -320,8 +315,7 @@ impl Admin for AdminService {
         }
         let change = MembershipChange::Fence { powered_off: *powered_off };
         let was_so = !self.membership.change(node, change, order).await?;
-        let kept =
-            consensus.read(|replica| member_warnings::kept_units_notice(&replica.ledger, node));
+        let kept = consensus.read(|replica| kept_units_notice(&replica.ledger, node));
         Ok(Response::new(v1::FenceNodeResponse { warnings: Vec::from_iter(kept), was_so }))
     }
 
@@ -463,7 +457,7 @@ async fn send_events(
     loop {
         let new_events: Vec<v1::Event> = consensus.read(|replica| {
             let events = replica.ledger.events().filter(|event| event.number > last_sent);
-            events.map(wire_event).collect()
+            events.map(|event| wire_event(&replica.ledger, event)).collect()
         });
         for event in new_events {
             last_sent = event.number;

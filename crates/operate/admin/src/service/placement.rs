@@ -19,7 +19,7 @@ use leasehold_wire::{parse_field, v1};
 use tonic::Status;
 
 use super::policy::strict_caps_warning;
-use super::set_warnings::sites_without_nodes;
+use crate::problems::sets::sites_without_nodes;
 
 /// Returns who placed a license set, and the placement. Both are `None` if the set has no
 /// placement.

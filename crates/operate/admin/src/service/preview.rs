@@ -5,17 +5,23 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use leasehold_analysis::loss::VoterHealth;
-use leasehold_analysis::preview::{self, CapacityChange, capacities, granting_sites, is_in_force};
+use leasehold_analysis::preview::{
+    self, CapacityChange, Supply, capacities, granting_sites, is_in_force,
+};
 use leasehold_display::{format_duration, format_some};
+use leasehold_grantor::features_sent_elsewhere;
+use leasehold_health::Harm;
 use leasehold_ledger::command::Command;
-use leasehold_ledger::id::{NodeId, SetName};
+use leasehold_ledger::id::{FeatureId, NodeId, SetName, SiteName};
 use leasehold_ledger::{AwayPolicy, FailoverMode, Ledger, SetRecord, SetState};
 use leasehold_node::actors::node_context::NodeContext;
+use leasehold_node::peers::NodeReports;
 use leasehold_types::entitlement::LicenseSet;
 use leasehold_wire::v1;
 use tonic::Status;
 
 use super::orders::refusal_status;
+use super::status::LiveReports;
 
 /// Keeps the response far below the size that clients accept.
 const MAX_ROWS: usize = 1_000;
@@ -25,6 +31,8 @@ pub(crate) struct Trial {
     pub(crate) before: Ledger,
     pub(crate) after: Ledger,
     voters: VoterHealth,
+    /// What the nodes use. It is empty without a leader.
+    reports: NodeReports,
     was_so: bool,
 }
 
@@ -32,13 +40,15 @@ impl Trial {
     /// # Errors
     /// The cluster would refuse a command.
     pub(crate) async fn run(context: &NodeContext, commands: &[Command]) -> Result<Self, Status> {
-        let voters = context.survey_voters().await;
-        Self::on(context.consensus.read(|replica| replica.ledger.clone()), voters, commands)
+        let (voters, reports) = tokio::join!(context.survey_voters(), context.node_reports());
+        let ledger = context.consensus.read(|replica| replica.ledger.clone());
+        Self::on(ledger, voters, reports.unwrap_or_default(), commands)
     }
 
     pub(crate) fn on(
         before: Ledger,
         voters: VoterHealth,
+        reports: NodeReports,
         commands: &[Command],
     ) -> Result<Self, Status> {
         let mut after = before.clone();
@@ -54,7 +64,7 @@ impl Trial {
                 preview::dry_run(&after, command).map_err(|refusal| refusal_status(&refusal))?;
             was_so = false;
         }
-        Ok(Self { before, after, voters, was_so })
+        Ok(Self { before, after, voters, reports, was_so })
     }
 
     pub(crate) fn preview(&self, warnings: Vec<String>) -> v1::Preview {
@@ -98,55 +108,124 @@ impl Trial {
             .collect()
     }
 
-    /// The worst effect on callers, and whether it denies some.
+    /// What callers would get, and whether the change denies some.
     fn verdict(&self, changes: &[CapacityChange]) -> (String, bool) {
         if self.was_so {
             return ("This is so already, and nothing would change.".to_owned(), false);
         }
-        let left = capacities(&self.after, &self.voters);
-        let served: BTreeSet<_> = left.keys().map(|(_, feature)| *feature).collect();
-        let ended = || changes.iter().filter(|change| change.after == 0);
-        let lost: BTreeSet<_> =
-            ended().map(|it| &it.feature).filter(|it| !served.contains(it)).collect();
-        if !lost.is_empty() {
-            let what = if served.is_empty() { "any license".to_owned() } else { format_some(lost) };
-            return (
-                format!("Afterwards no site can grant {what}: all such callers are denied."),
-                true,
-            );
-        }
+        let live = LiveReports::new(&self.before, &self.reports);
+        let supplies_at = |site: Option<&SiteName>| {
+            preview::supplies([&self.before, &self.after], &self.voters, &live.reports, site)
+        };
         // Engines leave a site that is drained or has no node.
         let mut open = granting_sites(&self.after, &self.voters);
         open.retain(|site| !self.after.sites().any(|(name, it)| name == *site && it.is_drained()));
-        let reduced =
-            || changes.iter().filter(|it| it.after < it.before && open.contains(&it.site));
-        let name = |changes: Vec<&CapacityChange>| {
-            let sites = BTreeSet::from_iter(changes.iter().map(|change| &change.site));
-            let features = BTreeSet::from_iter(changes.iter().map(|change| &change.feature));
-            format!("{} at {}", format_some(features), format_some(sites))
+        let catalog = self.after.catalog();
+        let sent_on = open.iter().map(|site| (*site, features_sent_elsewhere(&catalog, site)));
+        let sent_on = BTreeMap::from_iter(sent_on);
+        let is_final_at = |site: &SiteName, feature: &FeatureId| {
+            sent_on.get(site).is_some_and(|features| !features.contains(feature))
         };
-        if reduced().any(|change| change.after == 0) {
-            let closed = name(reduced().filter(|change| change.after == 0).collect());
-            return (format!("Afterwards there are no units of {closed}."), true);
-        }
-        if reduced().next().is_some() {
-            return (
-                format!("Afterwards there are fewer units of {}.", name(reduced().collect())),
-                false,
-            );
-        }
-        let closed = BTreeSet::from_iter(ended().map(|change| &change.site));
-        if closed.is_empty() {
-            return ("No site loses a unit.".to_owned(), false);
-        }
-        (
-            format!(
-                "Afterwards nothing is granted at {}. The other sites lose no unit.",
-                format_some(closed)
-            ),
-            false,
-        )
+        let reduced =
+            changes.iter().filter(|it| it.after < it.before && is_final_at(&it.site, &it.feature));
+        let reduced = Vec::from_iter(reduced);
+        let overall = supplies_at(None);
+        let lacking_at = |site: &&SiteName| {
+            let mut supplies = supplies_at(Some(site));
+            supplies.retain(|feature, _| is_final_at(site, feature));
+            lacking(&supplies)
+        };
+        let harm = self.closed_features(changes, &reduced).or_else(|| lacking(&overall));
+        let harm = harm.or_else(|| open.iter().find_map(lacking_at));
+        let mut sentences = match &harm {
+            Some(harm) => vec![format!("This denies callers. Afterwards {harm}.")],
+            None => describe_harmless(changes, &reduced, &overall, live.is_complete),
+        };
+        let was_drained =
+            |name| self.before.sites().any(|(it, site)| it == name && site.is_drained());
+        let suspended = self.after.sites().filter(|(name, site)| {
+            site.drain.as_ref().is_some_and(|drain| drain.is_suspended) && was_drained(*name)
+        });
+        sentences.extend(describe_suspended_drains(suspended.map(|(name, _)| name).collect()));
+        (sentences.join(" "), harm.is_some())
     }
+
+    /// The features that no site, or a site that engines still ask, has no set for.
+    fn closed_features(
+        &self,
+        changes: &[CapacityChange],
+        reduced: &[&CapacityChange],
+    ) -> Option<Harm> {
+        let left = capacities(&self.after, &self.voters);
+        let served: BTreeSet<_> = left.keys().map(|(_, feature)| *feature).collect();
+        let lost = names(changes.iter().map(|it| &it.feature).filter(|it| !served.contains(it)));
+        if !lost.is_empty() {
+            return Some(Harm::FeaturesLost(lost));
+        }
+        let closed = reduced.iter().filter(|change| change.after == 0);
+        let features = names(closed.clone().map(|change| &change.feature));
+        let sites = names(closed.map(|change| &change.site));
+        (!sites.is_empty()).then_some(Harm::SitesWithout { features, sites })
+    }
+}
+
+fn lacking(supplies: &BTreeMap<&FeatureId, Supply>) -> Option<Harm> {
+    let units = supplies.iter().filter_map(|(name, it)| Some((name.to_string(), it.lacking()?)));
+    Some(Vec::from_iter(units)).filter(|units| !units.is_empty()).map(Harm::UnitsLacking)
+}
+
+fn describe_harmless(
+    changes: &[CapacityChange],
+    reduced: &[&CapacityChange],
+    supplies: &BTreeMap<&FeatureId, Supply>,
+    is_use_known: bool,
+) -> Vec<String> {
+    let features = |has: fn(&Supply) -> bool| {
+        format_some(supplies.iter().filter(|(_, supply)| has(supply)).map(|(feature, _)| feature))
+    };
+    let closed = format_some(names(changes.iter().filter(|it| it.after == 0).map(|it| &it.site)));
+    let mut sentences = Vec::new();
+    if !closed.is_empty() {
+        sentences.push(format!("Afterwards nothing is granted at {closed}."));
+    }
+    let fewer = match reduced {
+        [] => features(|supply| supply.after < supply.before),
+        _ => format!(
+            "{} at {}",
+            format_some(names(reduced.iter().map(|change| &change.feature))),
+            format_some(names(reduced.iter().map(|change| &change.site)))
+        ),
+    };
+    sentences.push(match fewer.as_str() {
+        "" if closed.is_empty() => "No site loses a unit.".to_owned(),
+        "" => "The other sites lose no unit.".to_owned(),
+        _ if is_use_known => {
+            format!("There will be fewer units of {fewer}, but more than calls use now.")
+        }
+        _ => format!(
+            "There will be fewer units of {fewer}. Not checked: whether they suffice, because not all nodes have \
+             reported their use."
+        ),
+    });
+    let exhausted = features(|supply| supply.after <= supply.in_use);
+    if !exhausted.is_empty() {
+        sentences.push(format!("No unit of {exhausted} is free, with or without this change."));
+    }
+    sentences
+}
+
+pub(super) fn describe_suspended_drains(sites: BTreeSet<&SiteName>) -> Option<String> {
+    (!sites.is_empty()).then(|| {
+        format!(
+            "The drain of {} would be suspended, because no other site is left.",
+            format_some(sites)
+        )
+    })
+}
+
+/// Each name once, in order.
+fn names(names: impl Iterator<Item = impl ToString>) -> Vec<String> {
+    BTreeSet::from_iter(names.map(|name| name.to_string())).into_iter().collect()
 }
 
 /// Values by subject and property.
@@ -269,14 +348,15 @@ fn term_properties(term: &LicenseSet) -> Vec<(String, String)> {
 #[cfg(test)]
 mod tests {
     use leasehold_node::testing::ledgers::{
-        apply, cluster_ledger, install_command, production_set,
+        apply, cluster_ledger, install_command, ledger_with_reports, production_set,
     };
 
     use super::*;
 
     fn preview(ledger: &Ledger, up: [bool; 3], command: Command) -> Result<v1::Preview, Status> {
         let voters = VoterHealth((1..).map(NodeId).zip(up).collect());
-        Ok(Trial::on(ledger.clone(), voters, &[command])?.preview(Vec::new()))
+        Ok(Trial::on(ledger.clone(), voters, NodeReports::default(), &[command])?
+            .preview(Vec::new()))
     }
 
     fn three_sites() -> Ledger {
@@ -301,12 +381,36 @@ mod tests {
         }
     }
 
+    /// Each node holds 10 of 30 units.
+    #[test]
+    fn a_fence_is_harmful_if_the_units_that_it_does_not_freeze_are_too_few() {
+        for (in_use, has_reports, end) in [
+            ([9, 9, 1], true, "fewer units of cpa, but more than calls use now."),
+            ([9, 9, 2], true, "no unit of cpa would be free."),
+            ([9, 9, 9], true, "callers would lack 7 of cpa."),
+            ([9, 9, 9], false, "not all nodes have reported their use."),
+        ] {
+            let (ledger, mut reports) = ledger_with_reports(&in_use);
+            reports.retain(|_, _| has_reports);
+            let node = NodeId(3);
+            let fence =
+                Command::Fence { node, epoch: ledger.view(node).newest_epoch, powered_off: false };
+            let trial = Trial::on(ledger, VoterHealth::default(), reports, &[fence]).unwrap();
+            let v1::Preview { verdict, is_harmful, .. } = trial.preview(Vec::new());
+            assert!(verdict.ends_with(end), "{verdict}");
+            assert_eq!(is_harmful, end.contains("would"), "{verdict}");
+        }
+    }
+
     #[test]
     fn a_new_home_is_a_difference_and_takes_the_units_from_the_other_sites() {
         let mut set = production_set("main", "2026-01-01", "2027-12-31", 5);
         set.home = "east".parse().ok();
         let shown = preview(&three_sites(), [true; 3], install_command(2, vec![set])).unwrap();
-        assert_eq!(shown.verdict, "Afterwards there are no units of cpa at north, west.");
+        assert_eq!(
+            shown.verdict,
+            "This denies callers. Afterwards there would be no units of cpa at north, west."
+        );
         assert!(shown.differences.iter().any(|row| row.property == "home" && row.after == "east"));
     }
 

@@ -12,10 +12,13 @@
 //! `standing`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use futures::future::join_all;
 use leasehold_clock::Clock;
 use leasehold_consensus::ConsensusStatus;
 use leasehold_grantor::GrantorStatus;
+use leasehold_health::{Kind, Problem};
 use leasehold_history::CallerHealth;
 use leasehold_history::calendar::Calendar;
 use leasehold_ledger::command::Announcement;
@@ -35,41 +38,43 @@ use leasehold_node::peers::{AgedReport, NodeReports};
 use leasehold_node::purpose::Purpose;
 use leasehold_storage::MembershipState;
 use leasehold_types::client_certificate::AccessReport;
-use leasehold_wire::v1::{self, WarningKind};
+use leasehold_wire::v1;
 
 use super::access_status::AccessReports;
+use crate::problems;
 use crate::service::callers::caller_status;
 use crate::service::isolation::IsolatedNode;
 use crate::service::pool_status::{add_usable_sites, pool_statuses};
+use crate::service::recovery;
 use crate::service::timings::wire_timings;
-use crate::service::warnings::{self, Warning};
-use crate::service::{clocks, fault_tolerance, member_warnings, readiness, recovery};
 
 /// How long it may take until a heartbeat is applied, on a busy machine.
 const MAX_COMMIT_MS: u64 = 500;
+/// Each status waits this long for a machine that is off. A round trip between continents takes about half of it.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The data from which the status is made, in addition to the ledger.
 pub(crate) struct StatusSources {
-    node: NodeId,
-    purpose: Purpose,
-    calendar: Calendar,
-    now: Moment,
+    pub(crate) node: NodeId,
+    pub(crate) purpose: Purpose,
+    pub(crate) calendar: Calendar,
+    pub(crate) now: Moment,
     /// This node's time of day, as Unix time.
     wall_ms: i64,
-    leader: Option<NodeId>,
+    pub(crate) leader: Option<NodeId>,
     /// Whether this node is sealed for a recovery.
-    is_sealed: bool,
-    /// The other fenced nodes that answer, and so still vote.
-    running_fenced_nodes: BTreeSet<NodeId>,
-    raft: ConsensusStatus,
-    reports: NodeReports,
+    pub(crate) is_sealed: bool,
+    /// The other nodes that answer, although they are fenced or their heartbeats are late.
+    answering: BTreeSet<NodeId>,
+    pub(crate) raft: ConsensusStatus,
+    pub(crate) reports: NodeReports,
     /// According to the leader.
     entries_behind: ReplicationLag,
     /// `None` unless this node is isolated.
     isolated_grantor: Option<GrantorStatus>,
     /// This node's failing dependencies. They are separate from `reports`, because a node without a
     /// lease has no report.
-    failing_dependencies: DependencyFailures,
+    pub(crate) failing_dependencies: DependencyFailures,
     /// This node's own, for the same reason.
     access: AccessReport,
     caller_health: Option<CallerHealth>,
@@ -83,17 +88,17 @@ impl StatusSources {
     pub(crate) async fn gather(context: &NodeContext, clock: &Clock) -> Self {
         // The grantor is the actor that serves this node's checkouts. Its numbers are newer than
         // its last report to the leader, so they replace that report below.
-        let (reports, grantor, leader, running_fenced_nodes) = tokio::join!(
+        let (reports, grantor, leader) = tokio::join!(
             context.reports_and_lag(),
             context.grantor.status(),
-            context.leader_with_quorum(),
-            fault_tolerance::probe_fenced_nodes(context)
+            context.leader_with_quorum()
         );
         let (mut reports, entries_behind) = reports.unwrap_or_default();
-        let now = Moment(clock.now());
+        let (now, wall_ms) = (Moment(clock.now()), clock.wall_ms());
+        let answering = probe_quiet_nodes(context, now, leader.is_some()).await;
         let isolated_grantor = grantor.is_isolated(now).then(|| grantor.clone());
         let GrantorStatus { epoch, mut report, .. } = grantor;
-        report.clock.ms = clock.wall_ms();
+        report.clock.ms = wall_ms;
         context.observations.add_to_report(now, &mut report);
         let own_report = epoch.map(|epoch| (context.node, AgedReport { epoch, age_ms: 0, report }));
         reports.extend(own_report);
@@ -105,10 +110,10 @@ impl StatusSources {
             purpose,
             calendar: context.calendar.clone(),
             now,
-            wall_ms: clock.wall_ms(),
+            wall_ms,
             leader,
             is_sealed: context.consensus.is_sealed(),
-            running_fenced_nodes,
+            answering,
             raft,
             reports,
             entries_behind,
@@ -155,7 +160,7 @@ impl StatusSources {
             wall_ms: 0,
             leader,
             is_sealed: false,
-            running_fenced_nodes: BTreeSet::new(),
+            answering: BTreeSet::new(),
             raft,
             reports,
             entries_behind,
@@ -168,6 +173,41 @@ impl StatusSources {
     }
 }
 
+/// A fenced node sends no heartbeats, but still votes. After an election, those of healthy nodes are late.
+async fn probe_quiet_nodes(
+    context: &NodeContext,
+    now: Moment,
+    has_leader: bool,
+) -> BTreeSet<NodeId> {
+    let quiet: Vec<NodeId> = context.consensus.read(|replica| {
+        let is_late = |id| {
+            let age_ms = last_heartbeat(replica, id).map(|at| now.since(at));
+            has_leader
+                && replica.ledger.is_live_and_connected(id)
+                && age_ms.is_some_and(|ms| ms > silent_after_ms(&replica.ledger))
+        };
+        let others =
+            replica.ledger.nodes().filter(|(id, node)| *id != context.node && !node.removed);
+        others.filter(|(id, node)| node.fence.is_some() || is_late(*id)).map(|(id, _)| id).collect()
+    });
+    let probes = quiet.into_iter().map(async |node| {
+        let response = tokio::time::timeout(PROBE_TIMEOUT, context.peers.probe(node)).await;
+        matches!(response, Ok(Ok(_))).then_some(node)
+    });
+    join_all(probes).await.into_iter().flatten().collect()
+}
+
+/// When this node applied the last heartbeat of a node's newest lease.
+fn last_heartbeat(replica: &Replica, node: NodeId) -> Option<Moment> {
+    let epoch = replica.ledger.lease(node)?.epoch;
+    replica.applied_times.last_heartbeat(node, epoch).map(|(_, at)| at)
+}
+
+/// A node is *silent* when two heartbeats are missing.
+fn silent_after_ms(ledger: &Ledger) -> u64 {
+    2 * ledger.timings().map_or(0, |timings| timings.heartbeat_ms) + MAX_COMMIT_MS
+}
+
 pub(crate) fn build_status(
     NodeContext { consensus, formation, .. }: &NodeContext,
     sources: &StatusSources,
@@ -178,31 +218,34 @@ pub(crate) fn build_status(
     let mut status = consensus.read_copy(|replica| {
         let mut status =
             status_from_replica(replica, membership_state, sources, certificates, request);
-        add_autonomy(&replica.ledger, sources, &mut status);
+        add_isolation(&replica.ledger, sources, &mut status);
         sources.access_reports(&replica.ledger).add_to_status(&mut status);
         status
     });
     if let Some(lost) = consensus.lost_membership() {
         // This node has lost its data, and this cluster still contacts it as a member.
         status.counted_by_cluster_id = lost.cluster.0.to_vec().into();
-        Warning::critical(WarningKind::DataLost, lost.to_string()).add_to(&mut status);
+        add_problem(
+            &mut status,
+            Problem::new(Kind::DataLost, lost.to_string(), "").critical_if(true),
+        );
     }
     status.waiting_for = formation.as_ref().and_then(Formation::waiting_for).unwrap_or_default();
     status
 }
 
-fn add_autonomy(ledger: &Ledger, sources: &StatusSources, status: &mut v1::StatusResponse) {
-    for holder in ledger.holders() {
-        if let Some(node) = status.nodes.iter_mut().find(|node| node.node_id == holder.node.0) {
-            node.units_unlimited = holder.units;
-        }
-    }
+fn add_problem(status: &mut v1::StatusResponse, problem: Problem) {
+    status.warnings.push(problem.message());
+    status.typed_warnings.push(problem.into());
+}
+
+fn add_isolation(ledger: &Ledger, sources: &StatusSources, status: &mut v1::StatusResponse) {
     if sources.leader.is_none()
         && let Some(grantor) = &sources.isolated_grantor
         && let Some(isolated) = IsolatedNode::new(ledger, sources.node, grantor, sources.now)
     {
         isolated.correct(status);
-        status.sites = site_statuses(ledger, &status.nodes);
+        status.sites = site_statuses(ledger, &status.nodes, false);
     }
 }
 
@@ -219,6 +262,7 @@ pub(crate) fn status_from_replica(
     let mut pools = pool_statuses(ledger, &sources.reports, &live, &pool_use);
     add_usable_sites(ledger, &mut pools, request.is_brief);
     let removed_units_free_at = replica.releases_of_removed_nodes().into_values().max();
+    let unlimited = BTreeMap::from_iter(ledger.holders().iter().map(|it| (it.node, it.units)));
     let nodes: Vec<v1::NodeStatus> = ledger
         .nodes()
         .map(|(id, node)| {
@@ -226,6 +270,7 @@ pub(crate) fn status_from_replica(
             v1::NodeStatus {
                 units_lent: allocated,
                 units_frozen: frozen,
+                units_unlimited: unlimited.get(&id).copied().unwrap_or(0),
                 units_in_use: pool_use.in_use_at(id),
                 ..node_status(replica, id, node, sources, &live)
             }
@@ -247,7 +292,7 @@ pub(crate) fn status_from_replica(
         // Whether the sums include every live node, and the age of the oldest report in them.
         cluster_wide: live.is_complete,
         figures_age_ms: live.age_ms,
-        sites: site_statuses(ledger, &nodes),
+        sites: site_statuses(ledger, &nodes, sources.leader.is_some()),
         nodes,
         pools,
         closed_for_ms: replica.reopens_at().map(|at| at.since(sources.now)),
@@ -261,6 +306,7 @@ pub(crate) fn status_from_replica(
         counted_by_cluster_id: bytes::Bytes::new(),
         waiting_for: String::new(),
         isolated_service: None,
+        time_zone: sources.calendar.time_zone_name().to_owned(),
         callers: Some(caller_status(ledger, sources.caller_health.as_ref(), sources.unix_s)),
         standing: wire_membership_state(membership_state).into(),
         standing_cluster_id: membership_state
@@ -268,49 +314,10 @@ pub(crate) fn status_from_replica(
             .map(|cluster| cluster.0.to_vec().into())
             .unwrap_or_default(),
     };
-    fault_tolerance::mark_nodes_up(&mut status, &sources.running_fenced_nodes);
-    let fault_tolerance = fault_tolerance::warning(ledger, &status);
-    for warning in collect_warnings(replica, sources, &live, certificates).chain(fault_tolerance) {
-        warning.add_to(&mut status);
+    for problem in problems::collect(replica, sources, certificates, &status) {
+        add_problem(&mut status, problem);
     }
     status
-}
-
-fn collect_warnings(
-    replica: &Replica,
-    sources: &StatusSources,
-    live: &LiveReports<'_>,
-    certificates: &Certificates,
-) -> impl Iterator<Item = Warning> {
-    let ledger = &replica.ledger;
-    let sealed =
-        sources.is_sealed.then(|| Warning::critical(WarningKind::Sealed, recovery::SEALED_WARNING));
-    let rehearsal = (sources.purpose == Purpose::Rehearsal)
-        .then(|| Warning::new(WarningKind::Rehearsal, warnings::REHEARSAL_WARNING));
-    let below_floor = leasehold_node::floor::advice(ledger)
-        .map(|advice| Warning::critical(WarningKind::FormatLevel, advice));
-    sealed
-        .into_iter()
-        .chain(below_floor)
-        .chain(recovery::warnings(replica, sources.now))
-        .chain(warnings::collect(ledger, sources.node, certificates, &sources.calendar))
-        .chain(rehearsal)
-        .chain(warnings::unbilled_work(ledger))
-        .chain(member_warnings::collect(ledger, &sources.raft))
-        .chain(readiness::warnings(ledger, &sources.raft, &live.reports, sources.leader.is_some()))
-        .chain(
-            recovery::old_backup_warning(ledger).filter(|_| sources.purpose == Purpose::Production),
-        )
-        .chain(super::tenants::warnings::collect(ledger))
-        .chain(super::tenants::warnings::undeclared_tenants(ledger, live.reports.values().copied()))
-        .chain(clocks::warnings(replica, sources.now, &sources.reports))
-        .chain(warnings::certificates_of_others(ledger, sources.node, &sources.reports))
-        .chain(sources.access_reports(ledger).warnings(ledger))
-        .chain(warnings::failing_dependencies(sources.node, &sources.failing_dependencies))
-        .chain(warnings::dependencies_of_others(sources.node, &live.reports))
-        .chain(super::setup_warnings::collect(&live.reports))
-        .chain(warnings::wrong_addresses(&live.reports))
-        .chain(warnings::sites_served_elsewhere(ledger, &live.reports))
 }
 
 fn wire_membership_state(membership_state: MembershipState) -> v1::Standing {
@@ -360,15 +367,12 @@ fn node_status(
     sources: &StatusSources,
     live: &LiveReports<'_>,
 ) -> v1::NodeStatus {
-    let heartbeat =
-        node.lease.as_ref().and_then(|lease| replica.applied_times.last_heartbeat(id, lease.epoch));
-    let applied_ms_ago = heartbeat.map(|(_, at)| sources.now.since(at));
-    let heartbeat_ms = replica.ledger.timings().map_or(0, |timings| timings.heartbeat_ms);
-    // A node is *silent* when two heartbeats are missing.
-    let silent_after_ms = 2 * heartbeat_ms + MAX_COMMIT_MS;
+    let heartbeat = last_heartbeat(replica, id);
+    let applied_ms_ago = heartbeat.map(|at| sources.now.since(at));
     // After this node has started, it knows no heartbeats until the leader's next log entry
     // arrives. Until then, nodes are shown as silent only if there is no leader.
-    let is_silent = applied_ms_ago.map_or(sources.leader.is_none(), |ms| ms > silent_after_ms);
+    let is_silent =
+        applied_ms_ago.map_or(sources.leader.is_none(), |ms| ms > silent_after_ms(&replica.ledger));
     // The ledger shows which other nodes are isolated. If this node is isolated, it receives no log
     // entries, so only its own grantor knows that.
     let isolated_until = match &node.lease {
@@ -376,7 +380,7 @@ fn node_status(
             Some(Moment::NEVER)
         }
         Some(lease) if lease.is_isolated => {
-            heartbeat.map(|(_, at)| at + replica.ledger.max_grant_window_ms(id))
+            heartbeat.map(|at| at + replica.ledger.max_grant_window_ms(id))
         }
         _ if sources.node == id => {
             sources.isolated_grantor.as_ref().and_then(|grantor| grantor.grant_isolated_until)
@@ -392,6 +396,10 @@ fn node_status(
     };
     v1::NodeStatus {
         is_witness: node.is_witness(),
+        is_up: lease == v1::LeaseState::Live
+            || [Some(sources.node), sources.leader].contains(&Some(id))
+            || sources.answering.contains(&id),
+        paused_ms: report.and_then(|report| report.setup.as_ref()).map_or(0, |it| it.paused_ms),
         software_version: announced
             .map(|announcement| announcement.build.to_string())
             .unwrap_or_default(),
@@ -493,15 +501,20 @@ fn peer_address_of(raft: &ConsensusStatus, id: NodeId) -> String {
 }
 
 /// Aggregates the node statuses by site.
-fn site_statuses(ledger: &Ledger, nodes: &[v1::NodeStatus]) -> Vec<v1::SiteStatus> {
+fn site_statuses(
+    ledger: &Ledger,
+    nodes: &[v1::NodeStatus],
+    has_leader: bool,
+) -> Vec<v1::SiteStatus> {
     let mut sites: BTreeMap<&str, v1::SiteStatus> = BTreeMap::new();
     for node in nodes.iter().filter(|node| node.lease() != v1::LeaseState::Removed) {
         let site = sites.entry(&node.site).or_default();
         site.name.clone_from(&node.site);
         site.nodes += 1;
-        site.live_nodes += u32::from(node.lease() == v1::LeaseState::Live);
+        let is_late = has_leader && node.is_up && node.lease() == v1::LeaseState::Silent;
+        site.live_nodes += u32::from(is_late || node.lease() == v1::LeaseState::Live);
         let is_silent = matches!(node.lease(), v1::LeaseState::Silent | v1::LeaseState::Alone);
-        site.silent_nodes += u32::from(is_silent);
+        site.silent_nodes += u32::from(is_silent && !is_late);
         site.units_lent += node.units_lent;
         site.checkouts = site.checkouts.saturating_add(node.checkouts.unwrap_or(0));
     }
@@ -548,6 +561,16 @@ mod tests {
         assert!(ledger.leases().all(|(_, lease)| lease.live));
         reports.get_mut(&NodeId(2)).unwrap().epoch.0 = 99;
         assert_eq!(StatusSources::for_follower(reports).pool_statuses(&ledger)[0].in_use, 1);
+    }
+
+    #[test]
+    fn a_site_whose_node_answers_is_not_down_for_late_heartbeats() {
+        let lease = v1::LeaseState::Silent.into();
+        let live_nodes = |is_up| {
+            let node = v1::NodeStatus { lease, is_up, ..Default::default() };
+            site_statuses(&Ledger::default(), &[node], true)[0].live_nodes
+        };
+        assert_eq!([true, false].map(live_nodes), [1, 0]);
     }
 
     /// Node 3 died an hour ago, and node 1 has just restarted.

@@ -1,4 +1,4 @@
-//! The checks of `leasehold cluster two-sites`, and the warning that asks for it.
+//! The checks of `leasehold cluster two-sites`.
 
 use leasehold_ledger::id::SiteName;
 use leasehold_ledger::{ContractPhase, Ledger, TwoSites};
@@ -40,27 +40,13 @@ pub(super) fn decision(
     Ok(TwoSites::FailOver { production, standby })
 }
 
-/// The warning for two sites of which nobody has said what happens when one fails.
-pub(super) fn undecided_warning(ledger: &Ledger) -> Option<String> {
-    let [first, second] = Vec::from_iter(ledger.member_sites())[..] else { return None };
-    let is_undecided = *ledger.two_sites() == TwoSites::Undecided
-        && ledger.installed_entitlement().is_some()
-        && ledger.sets().iter().all(|(_, set)| set.autonomy_ms == 0);
-    is_undecided.then(|| {
-        format!(
-            "sites {first} and {second} don't fail over: the loss of one can stop all licenses. Add a witness at a \
-             third place, or run `leasehold cluster two-sites --production SITE --disks-never-cloned`. To accept \
-             the risk, run `leasehold cluster two-sites --decline`"
-        )
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use leasehold_ledger::command::Command;
     use leasehold_ledger::testing::fixture::*;
 
     use super::*;
+    use crate::problems::layout::undecided_two_sites;
 
     fn request(site: &str, disks_never_cloned: bool, force: bool) -> v1::SetTwoSitesRequest {
         let production_site = site.to_owned();
@@ -90,10 +76,10 @@ mod tests {
             [request("west", true, false), request("east", true, true), request("", false, false)]
         {
             let mut ledger = ledger();
-            assert!(undecided_warning(&ledger).is_some());
+            assert!(undecided_two_sites(&ledger).is_some());
             let command = Command::SetTwoSites(decision(&ledger, &request).unwrap());
             apply_ok(&mut ledger, &command);
-            assert_eq!(undecided_warning(&ledger), None);
+            assert!(undecided_two_sites(&ledger).is_none());
         }
     }
 }

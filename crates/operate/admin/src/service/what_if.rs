@@ -14,7 +14,7 @@ use leasehold_analysis::full_use;
 use leasehold_analysis::loss::{
     self, DisplacedConnections, FailureDomain, LossImpact, LossScenario, VoterHealth,
 };
-use leasehold_display::{format_list, format_some};
+use leasehold_display::{format_duration, format_list, format_some};
 use leasehold_ledger::id::{FeatureId, NodeId};
 use leasehold_ledger::time::Timings;
 use leasehold_ledger::{Ledger, SetRecord, UNLIMITED_AUTONOMY_MS};
@@ -24,7 +24,7 @@ use tonic::Status;
 
 use crate::service::not_bootstrapped;
 use crate::service::policy::strictly_capped_tenants;
-use crate::service::recovery::format_wait;
+use crate::service::preview::describe_suspended_drains;
 use crate::service::status::LiveReports;
 
 /// Answers what would be left without `lost`. `voters` says which voters are reachable now,
@@ -48,19 +48,25 @@ pub(crate) fn what_if(
     // The lost nodes' units stay frozen until all of their checkouts must have expired.
     let lease_end_ms = timings.end_lease_after_ms();
     let lost_features = scenario.lost_features();
+    let name = lost.name(ledger);
     let mut warnings = Vec::new();
     if keeps_quorum {
         if !lost_features.is_empty() {
             warnings.push(format!(
-                "Without {lost}, no node can grant {}.",
+                "Without {name}, no node can grant {}.",
                 format_some(&lost_features)
             ));
         }
-        warnings.extend(fault_tolerance_warning(lost, departure, voters, &remaining));
+        if departure == v1::Departure::Unspecified {
+            warnings.extend(describe_suspended_drains(scenario.suspended_drains()));
+        }
+        warnings.extend(fault_tolerance_warning(&name, departure, voters, &remaining));
     } else {
         let down =
             voters.0.iter().filter(|(node, is_up)| !**is_up && !lost.contains(ledger, **node));
-        let down = down.map(|(node, _)| format!("Node {node} is out of service already."));
+        let down = down.map(|(node, _)| {
+            format!("Node {} is out of service already.", ledger.node_name(*node))
+        });
         warnings
             .push(down.fold(no_quorum_warning(scenario), |text, down| format!("{text} {down}")));
         warnings.extend(recovery_advice(scenario, &remaining));
@@ -72,7 +78,7 @@ pub(crate) fn what_if(
         warnings.extend(small_backup_warning(scenario));
         warnings.extend(caps_warning(scenario));
     }
-    warnings.extend(connections_warning(lost, &displaced));
+    warnings.extend(connections_warning(&name, &displaced));
     warnings.extend(vendor_contact_warning(ledger, lost, departure));
     Ok(v1::WhatIfResponse {
         losses: losses.collect(),
@@ -96,8 +102,9 @@ pub(crate) fn half_of_votes_warning(ledger: &Ledger, new_node: NodeId) -> Option
     if ledger.sets().iter().any(|(_, set)| set.is_unlimited() && set.home.as_ref() != Some(site)) {
         return None;
     }
+    let name = ledger.node_name(new_node);
     Some(format!(
-        "with node {new_node}, site {site} has {site_votes} of {total_votes} votes: if that site fails, no majority is left, and \
+        "with node {name}, site {site} has {site_votes} of {total_votes} votes: if that site fails, no majority is left, and \
          nodes grant no licenses. Add a node in another site, too. With only two sites, run \
          `leasehold cluster two-sites` instead: see docs/operate/two-data-centers.md"
     ))
@@ -121,13 +128,13 @@ fn votes_left(
 
 /// Without a quorum, only sets with an autonomy are granted, at their home sites.
 fn no_quorum_warning(scenario: LossScenario<'_>) -> String {
-    let lost = scenario.lost;
+    let lost = scenario.lost.name(scenario.ledger);
     let autonomous = scenario.autonomous_sets().into_iter().filter_map(|(name, set)| {
         let home = set.home.as_ref()?;
         Some(if set.is_unlimited() {
             format!("set {name} at {home} without a time limit")
         } else {
-            format!("set {name} at {home} for {}", format_wait(set.autonomy_ms))
+            format!("set {name} at {home} for {}", format_duration(set.autonomy_ms))
         })
     });
     let autonomous: Vec<String> = autonomous.collect();
@@ -141,7 +148,7 @@ fn recovery_advice(scenario: LossScenario<'_>, remaining: &VoterHealth) -> Optio
     if scenario.autonomous_sets().iter().any(|(_, set)| set.is_unlimited()) {
         return Some(format!(
             "That needs no command. Changes and reports to the vendor wait until {} returns, or you run `leasehold recover`.",
-            scenario.lost
+            scenario.lost.name(scenario.ledger)
         ));
     }
     let advice = match remaining.reachable_count() {
@@ -170,7 +177,7 @@ fn stranded_warning(impacts: &BTreeMap<FeatureId, LossImpact>) -> Option<String>
 
 /// Without a quorum, no units are released anyway.
 fn withheld_warnings(scenario: LossScenario<'_>, timings: &Timings) -> Vec<String> {
-    let lost = scenario.lost;
+    let lost = scenario.lost.name(scenario.ledger);
     let withheld = scenario.withheld_sets().into_iter().filter(|_| scenario.keeps_quorum);
     let warnings = withheld.map(|(autonomy_ms, sets)| {
         let end = if autonomy_ms == UNLIMITED_AUTONOMY_MS {
@@ -180,7 +187,7 @@ fn withheld_warnings(scenario: LossScenario<'_>, timings: &Timings) -> Vec<Strin
                 timings.extend_for_drift(autonomy_ms).saturating_add(timings.unfreeze_after_ms());
             format!(
                 "for {}, unless it returns without a reboot, or you run `leasehold node fence --powered-off`",
-                format_wait(wait_ms)
+                format_duration(wait_ms)
             )
         };
         format!("If {lost} fails, its units of set {} stay unavailable {end}.", format_list(sets))
@@ -236,6 +243,7 @@ fn caps_warning(scenario: LossScenario<'_>) -> Option<String> {
     let is_granted =
         |set: &SetRecord| keeps_quorum || autonomous.iter().any(|(_, other)| *other == set);
     let tenants = strictly_capped_tenants(ledger, is_granted)?;
+    let lost = lost.name(ledger);
     let end = if keeps_quorum { "its units are free" } else { "there is a leader" };
     Some(format!(
         "Without {lost}, {tenants} can be denied below the cap until {end}. `soft_caps = true` in the policy prevents that."
@@ -243,7 +251,7 @@ fn caps_warning(scenario: LossScenario<'_>) -> Option<String> {
 }
 
 fn fault_tolerance_warning(
-    lost: &FailureDomain,
+    lost: &str,
     departure: v1::Departure,
     before: &VoterHealth,
     remaining: &VoterHealth,
@@ -255,7 +263,7 @@ fn fault_tolerance_warning(
     })
 }
 
-fn connections_warning(lost: &FailureDomain, displaced: &DisplacedConnections) -> Option<String> {
+fn connections_warning(lost: &str, displaced: &DisplacedConnections) -> Option<String> {
     if !displaced.exceeds_capacity() || displaced.spare_by_site.is_empty() {
         return None;
     }
@@ -276,6 +284,7 @@ fn vendor_contact_warning(
 ) -> Option<String> {
     let stops_running = departure != v1::Departure::Fenced;
     (stops_running && loss::would_lose_vendor_access(ledger, lost)).then(|| {
+        let lost = lost.name(ledger);
         let days = ledger.contact_age(ledger.clock_ms()).limit_ms / ledger.day_ms();
         format!(
             "Without {lost}, only nodes are left that have failed to reach the vendor: run `leasehold doctor --all`. After {days} days \
@@ -406,6 +415,14 @@ mod tests {
             assert_eq!((free, backup, frozen, withheld), (1, 10, 0, 5));
             assert!(warnings[0].contains(end), "{warnings:?}");
         }
+    }
+
+    #[test]
+    fn a_drained_site_stands_in_for_the_last_other_one() {
+        let mut ledger = ledger_with_backup(&["east", "west", "west"]);
+        apply(&mut ledger, &Command::DrainSite { site: "west".parse().unwrap(), for_ms: None });
+        let v1::WhatIfResponse { lost_features, warnings, .. } = what_if_fails(&ledger, 1);
+        assert!(lost_features.is_empty() && warnings[0].contains("drain of west"), "{warnings:?}");
     }
 
     #[test]

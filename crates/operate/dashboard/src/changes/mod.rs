@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use leasehold_display::requested_report_result;
+use leasehold_display::{Operation, requested_report_result, to_sentence};
 use leasehold_health::ClusterOverview;
 use leasehold_pages::{PageQuery, build_url};
 use leasehold_wire::v1;
@@ -75,6 +75,18 @@ pub(crate) enum OperatorAction {
     },
 }
 
+/// All that pages say about a kind of action.
+pub(crate) struct Description {
+    /// The value of the field `what`.
+    key: &'static str,
+    operation: Operation,
+    /// The text on its button, in which `{}` stands for the target.
+    label: &'static str,
+    /// The page that shows the result.
+    result_page: &'static str,
+    explanation: &'static str,
+}
+
 /// The result of an action that succeeded.
 pub(crate) struct OperatorActionOutcome {
     /// The confirmation at the top of the next page.
@@ -90,7 +102,7 @@ pub(crate) async fn perform(context: &PageContext) -> Result<OperatorActionOutco
         .ok_or_else(|| Status::invalid_argument("there is no such change"))?;
     // A user who lacks the role skips these checks. The API then rejects the request, and so
     // records the attempt in the audit trail.
-    if context.missing_role(action.rpc_method()).is_none() {
+    if context.missing_role(action.operation()).is_none() {
         if form.text("reason").is_empty() {
             return Err(Status::invalid_argument("give a reason: it goes into the audit trail"));
         }
@@ -99,14 +111,15 @@ pub(crate) async fn perform(context: &PageContext) -> Result<OperatorActionOutco
         {
             return Err(Status::invalid_argument(format!("to confirm this, type the name {name}")));
         }
+        Box::pin(preview::check_again(context, &action)).await?;
     }
     let reason = form.text("reason").to_owned();
     let warnings = Box::pin(action.send(&context.api, reason, form.number("for_ms"))).await?;
     let done = format!("Done: {}.", action.label(&context.overview));
-    let warnings = warnings.iter().map(|warning| context.sentence(warning));
+    let warnings = warnings.iter().map(|warning| to_sentence(warning));
     Ok(OperatorActionOutcome {
         notice: [done].into_iter().chain(warnings).collect::<Vec<_>>().join(" "),
-        result_page: action.result_page(),
+        result_page: action.description().result_page,
     })
 }
 
@@ -117,110 +130,188 @@ impl OperatorAction {
 
     /// Reads what [`OperatorAction::form_fields`] wrote.
     fn from_query(query: &PageQuery) -> Option<Self> {
-        // The field `what` is the kind of action. The field `of` is its target: a node id, the
-        // number of a session or an outage, or the name of a site or a backup set.
-        let node = query.number("of");
-        let name = query.text("of").to_owned();
-        Some(match query.text("what") {
-            "fence" => Self::Fence { node, powered_off: false },
-            "fence-off" => Self::Fence { node, powered_off: true },
-            "unfence" => Self::Unfence { node },
-            "remove" => Self::Remove { node },
-            "step-down" => Self::StepDown { node },
-            "drain" => Self::Drain { site: name },
-            "resume" => Self::Resume { site: name },
-            "activate" => Self::Activate { set: name },
-            "stand-down" => Self::StandDown { set: name },
-            "install" => Self::Install { file: query.text("file").to_owned() },
-            "sync" => Self::SyncWithVendor,
-            "acknowledge" => Self::AcknowledgeOutages { up_to: query.number("of") },
-            "end-session" => Self::EndSession { number: query.number("of") },
-            _ => return None,
-        })
+        let (node, name) = (query.number("of"), || query.text("of").to_owned());
+        let candidates = [
+            Self::Fence { node, powered_off: false },
+            Self::Fence { node, powered_off: true },
+            Self::Unfence { node },
+            Self::Remove { node },
+            Self::StepDown { node },
+            Self::Drain { site: name() },
+            Self::Resume { site: name() },
+            Self::Activate { set: name() },
+            Self::StandDown { set: name() },
+            Self::Install { file: query.text("file").to_owned() },
+            Self::SyncWithVendor,
+            Self::AcknowledgeOutages { up_to: node },
+            Self::EndSession { number: node },
+        ];
+        candidates.into_iter().find(|action| action.description().key == query.text("what"))
+    }
+
+    fn description(&self) -> Description {
+        let (key, operation, label, result_page, explanation) = match self {
+            Self::Fence { powered_off: false, .. } => (
+                "fence",
+                Operation::FenceNode,
+                "Fence {}",
+                "/nodes",
+                "The node's lease ends. It grants and renews nothing until you unfence it, and keeps its vote.",
+            ),
+            Self::Fence { powered_off: true, .. } => (
+                "fence-off",
+                Operation::FenceNode,
+                "Fence {} as powered off",
+                "/nodes",
+                "You confirm that the machine is off. Its lease ends, and its units become free for its calls at once. \
+                 If the machine runs after all, units may be used twice. Units with an unlimited autonomy stay with the node.",
+            ),
+            Self::Unfence { .. } => (
+                "unfence",
+                Operation::UnfenceNode,
+                "Unfence {}",
+                "/nodes",
+                "The node gets a new lease, and grants licenses again.",
+            ),
+            Self::Remove { .. } => (
+                "remove",
+                Operation::RemoveNode,
+                "Remove {}",
+                "/nodes",
+                "The node leaves the cluster for good, with its vote. Its id is never used again.",
+            ),
+            Self::StepDown { .. } => (
+                "step-down",
+                Operation::StepDown,
+                "Let {} step down",
+                "/nodes",
+                "Another voter becomes the leader, within about a second. The node keeps its vote and keeps granting \
+                 licenses. No call is affected.",
+            ),
+            Self::Drain { .. } => (
+                "drain",
+                Operation::DrainSite,
+                "Drain {}",
+                "/nodes",
+                "The site grants nothing new. Running calls continue, and engines ask other sites. Backup sets that \
+                 cover the site become active, unless only operators activate them.",
+            ),
+            Self::Resume { .. } => (
+                "resume",
+                Operation::ResumeSite,
+                "Resume {}",
+                "/nodes",
+                "The site grants licenses again.",
+            ),
+            Self::Activate { .. } => (
+                "activate",
+                Operation::ActivateSet,
+                "Activate {}",
+                "/sets",
+                "The backup set grants its units. The vendor learns what was used of them.",
+            ),
+            Self::StandDown { .. } => (
+                "stand-down",
+                Operation::StandDownSet,
+                "Return {} to standby",
+                "/sets",
+                "The backup set grants nothing new, and ignores the outages in progress. Its calls continue, and move \
+                 to production units as these become free.",
+            ),
+            Self::Install { .. } => (
+                "install",
+                Operation::InstallEntitlement,
+                "Install the entitlement",
+                "/vendor",
+                "This entitlement replaces the one in force. No running call loses its units.",
+            ),
+            Self::SyncWithVendor => (
+                "sync",
+                Operation::AskVendor,
+                "Send a report now",
+                "/vendor",
+                "The leader sends a report to the vendor now. The page Vendor shows its content.",
+            ),
+            Self::AcknowledgeOutages { .. } => (
+                "acknowledge",
+                Operation::AcknowledgeOutages,
+                "Acknowledge outage {}",
+                "/",
+                "This outage and all earlier ones leave the overview and the status, for all operators. They stay in \
+                 the history.",
+            ),
+            Self::EndSession { .. } => (
+                "end-session",
+                Operation::EndSession,
+                "Revoke access {}",
+                "/people",
+                "The link stops working, and its browser is signed out. If it invited an administrator, their own \
+                 invitations end too. A certificate and its invitations stay valid.",
+            ),
+        };
+        Description { key, operation, label, result_page, explanation }
+    }
+
+    /// The field that names the target, its value, and the node if the target is one.
+    fn target(&self) -> (&'static str, String, Option<u64>) {
+        match self {
+            Self::Fence { node, .. }
+            | Self::Unfence { node }
+            | Self::Remove { node }
+            | Self::StepDown { node } => ("of", node.to_string(), Some(*node)),
+            Self::Drain { site: name }
+            | Self::Resume { site: name }
+            | Self::Activate { set: name }
+            | Self::StandDown { set: name } => ("of", name.clone(), None),
+            Self::AcknowledgeOutages { up_to: number } | Self::EndSession { number } => {
+                ("of", number.to_string(), None)
+            }
+            Self::Install { file } => ("file", file.clone(), None),
+            Self::SyncWithVendor => ("of", String::new(), None),
+        }
     }
 
     /// The fields that encode this action in a URL or a form.
     pub(crate) fn form_fields(&self) -> Vec<(String, String)> {
-        let (kind, field, value) = match self {
-            Self::Fence { node, powered_off: false } => ("fence", "of", node.to_string()),
-            Self::Fence { node, powered_off: true } => ("fence-off", "of", node.to_string()),
-            Self::Unfence { node } => ("unfence", "of", node.to_string()),
-            Self::Remove { node } => ("remove", "of", node.to_string()),
-            Self::StepDown { node } => ("step-down", "of", node.to_string()),
-            Self::Drain { site } => ("drain", "of", site.clone()),
-            Self::Resume { site } => ("resume", "of", site.clone()),
-            Self::Activate { set } => ("activate", "of", set.clone()),
-            Self::StandDown { set } => ("stand-down", "of", set.clone()),
-            Self::Install { file } => ("install", "file", file.clone()),
-            Self::SyncWithVendor => ("sync", "of", String::new()),
-            Self::AcknowledgeOutages { up_to } => ("acknowledge", "of", up_to.to_string()),
-            Self::EndSession { number } => ("end-session", "of", number.to_string()),
-        };
-        let fields = [("what".to_owned(), kind.to_owned()), (field.to_owned(), value)];
-        fields.into_iter().filter(|(_, value)| !value.is_empty()).collect()
+        let (field, value, _) = self.target();
+        let fields = [("what", self.description().key.to_owned()), (field, value)].into_iter();
+        fields.filter(|(_, it)| !it.is_empty()).map(|(name, it)| (name.to_owned(), it)).collect()
     }
 
     /// The URL of this action's preview page.
     pub(crate) fn preview_url(&self) -> String {
         let fields = self.form_fields();
-        let borrowed: Vec<_> =
-            fields.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-        build_url("/change", &borrowed)
+        build_url("/change", &Vec::from_iter(fields.iter().map(|(name, it)| (&**name, &**it))))
     }
 
     /// The text on this action's button, which is also the title of its preview.
     pub(crate) fn label(&self, overview: &ClusterOverview) -> String {
-        let name = |node: &u64| overview.node_name(*node);
-        match self {
-            Self::Fence { node, powered_off: false } => format!("Fence {}", name(node)),
-            Self::Fence { node, powered_off: true } => {
-                format!("Fence {} as powered off", name(node))
-            }
-            Self::Unfence { node } => format!("Unfence {}", name(node)),
-            Self::Remove { node } => format!("Remove {}", name(node)),
-            Self::StepDown { node } => format!("Let {} step down", name(node)),
-            Self::Drain { site } => format!("Drain {site}"),
-            Self::Resume { site } => format!("Resume {site}"),
-            Self::Activate { set } => format!("Activate {set}"),
-            Self::StandDown { set } => format!("Return {set} to standby"),
-            Self::Install { .. } => "Install the entitlement".to_owned(),
-            Self::SyncWithVendor => "Send a report now".to_owned(),
-            Self::AcknowledgeOutages { up_to } => format!("Acknowledge outage {up_to}"),
-            Self::EndSession { number } => format!("Revoke access {number}"),
+        let (_, target, node) = self.target();
+        if matches!(self, Self::Drain { .. }) && self.ended_order(overview) > 0 {
+            return format!("Extend the drain of {target}");
         }
+        self.description().label.replace("{}", &node.map_or(target, |id| overview.node_name(id)))
     }
 
-    /// The gRPC service and method that perform this action. The required role depends on them.
-    pub(crate) fn rpc_method(&self) -> &'static str {
-        match self {
-            Self::Fence { .. } => "Admin/FenceNode",
-            Self::Unfence { .. } => "Admin/UnfenceNode",
-            Self::Remove { .. } => "Admin/RemoveNode",
-            Self::StepDown { .. } => "Admin/StepDown",
-            Self::Drain { .. } => "Failover/DrainSite",
-            Self::Resume { .. } => "Failover/ResumeSite",
-            Self::Activate { .. } => "Failover/ActivateSet",
-            Self::StandDown { .. } => "Failover/StandDownSet",
-            Self::Install { .. } => "Admin/InstallEntitlement",
-            Self::SyncWithVendor => "Cloud/AskVendor",
-            Self::AcknowledgeOutages { .. } => "Admin/AcknowledgeOutages",
-            Self::EndSession { .. } => "Dashboard/EndSession",
-        }
+    pub(crate) fn operation(&self) -> Operation {
+        self.description().operation
     }
 
-    fn result_page(&self) -> &'static str {
-        match self {
-            Self::Fence { .. }
-            | Self::Unfence { .. }
-            | Self::Remove { .. }
-            | Self::StepDown { .. }
-            | Self::Drain { .. }
-            | Self::Resume { .. } => "/nodes",
-            Self::Activate { .. } | Self::StandDown { .. } => "/sets",
-            Self::Install { .. } | Self::SyncWithVendor => "/vendor",
-            Self::AcknowledgeOutages { .. } => "/",
-            Self::EndSession { .. } => "/people",
-        }
+    /// The number of the drain or the activation that this action would end or replace, or 0.
+    fn ended_order(&self, overview: &ClusterOverview) -> u64 {
+        let v1::ShowFailoverResponse { sites, sets, .. } = &overview.failover;
+        let number = if let Self::Drain { site } | Self::Resume { site } = self {
+            let drain = sites.iter().find(|it| it.name == *site).and_then(|it| it.drain.as_ref());
+            drain.and_then(|drain| drain.word.as_ref()).map(|order| order.number)
+        } else if let Self::StandDown { set } = self {
+            sets.iter().find(|it| it.name == *set).and_then(|set| {
+                let outages = set.causes.iter().map(|cause| cause.outage);
+                outages.chain(set.word.as_ref().map(|order| order.number)).max()
+            })
+        } else {
+            None
+        };
+        number.unwrap_or(0)
     }
 
     /// The name that the user must type to confirm an action that can't be undone. Returns `None`

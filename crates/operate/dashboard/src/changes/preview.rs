@@ -7,40 +7,46 @@
 //! A *license set* is a bundle of licenses, with a number of units for each feature. A *call* is a
 //! phone call that uses such units.
 
-use leasehold_display::format_count;
+use leasehold_display::{
+    describe_drain, describe_omitted_rows, format_count, preview_tables, to_sentence,
+};
 use leasehold_pages::Column::{Number, Text};
-use leasehold_pages::{Block, Button, Cell, Form, FormField, Input, Page, Section, Table, Tone};
+use leasehold_pages::{Block, Button, Form, FormField, Input, Page, Section, Table, Tone};
 use leasehold_wire::v1;
 use tonic::Status;
 
 use super::{OperatorAction, decode_upload};
+use crate::pages::PageContext;
 use crate::pages::people::revocation_blocks;
-use crate::pages::{PageContext, or_dash};
-use crate::view::seconds_cell;
+use crate::view::{failure_block, seconds_cell};
 
 const HOUR_MS: u64 = 3_600_000;
+/// The fields in which the form keeps what its preview has shown.
+const SEEN_ORDER: &str = "seen_order";
+const SEEN_HARM: &str = "seen_harm";
 
 /// Builds the page. `failure` is the error of the previous attempt, if there was one.
 pub(crate) async fn page(context: &PageContext, failure: Option<Status>) -> Page {
     let Some(action) = OperatorAction::from_query(&context.query) else {
         return Page::failure("No such change", "This address names no change.", "Use the menu.");
     };
-    let failure_block =
-        |status: &Status| Block::notice(Tone::Bad, context.sentence(status.message()));
     let mut sections: Vec<Section> = failure
         .map(|status| Section::new("Not done", [failure_block(&status)]))
         .into_iter()
         .collect();
-    let cancel_button = Block::Buttons(vec![Button::link("Cancel", action.result_page())]);
-    let mut blocks = vec![Block::text(describe_action(&action))];
+    let cancel_button =
+        Block::Buttons(vec![Button::link("Cancel", action.description().result_page)]);
+    let mut blocks = vec![Block::text(action.description().explanation)];
     let effects = Box::pin(preview_effects(context, &action)).await;
     // Without a leader, the dry run fails with `Unavailable`. The operator may then proceed without
     // a preview. Any other error of the dry run blocks the action.
     let may_proceed =
         effects.as_ref().err().is_none_or(|status| status.code() == tonic::Code::Unavailable);
-    blocks.extend(effects.unwrap_or_else(|status| vec![failure_block(&status)]));
+    let (effects, is_harmful) =
+        effects.unwrap_or_else(|status| (vec![failure_block(&status)], false));
+    blocks.extend(effects);
     sections.push(Section::new("What it will do", blocks));
-    sections.push(match context.missing_role(action.rpc_method()) {
+    sections.push(match context.missing_role(action.operation()) {
         _ if !may_proceed => Section::new("This is not possible now", [cancel_button]),
         Some(role) => {
             let text = format!("This change needs the role {}.", role.as_str());
@@ -48,13 +54,13 @@ pub(crate) async fn page(context: &PageContext, failure: Option<Status>) -> Page
         }
         None => Section::new(
             "Confirm",
-            [Block::Form(confirmation_form(context, &action)), cancel_button],
+            [Block::Form(confirmation_form(context, &action, is_harmful)), cancel_button],
         ),
     });
     Page::new(action.label(&context.overview), sections)
 }
 
-fn confirmation_form(context: &PageContext, action: &OperatorAction) -> Form {
+fn confirmation_form(context: &PageContext, action: &OperatorAction, is_harmful: bool) -> Form {
     // After a failed attempt, the form keeps what the user has entered.
     let entered_text = |name| context.query.text(name);
     let mut fields = vec![FormField::new(
@@ -82,123 +88,76 @@ fn confirmation_form(context: &PageContext, action: &OperatorAction) -> Form {
             Input::Required,
         ));
     }
-    Form {
-        hidden: action.form_fields(),
-        ..context.post_form("/change", fields, &action.label(&context.overview))
-    }
+    let mut hidden = action.form_fields();
+    hidden.push((SEEN_ORDER.to_owned(), action.ended_order(&context.overview).to_string()));
+    hidden.extend(is_harmful.then(|| (SEEN_HARM.to_owned(), "yes".to_owned())));
+    Form { hidden, ..context.post_form("/change", fields, &action.label(&context.overview)) }
 }
 
-fn describe_action(action: &OperatorAction) -> &'static str {
-    match action {
-        OperatorAction::Fence { powered_off: false, .. } => {
-            "The node's lease ends. It grants and renews nothing until you unfence it, and keeps its \
-             vote."
-        }
-        OperatorAction::Fence { powered_off: true, .. } => {
-            "You confirm that the machine is off. Its lease ends, and its units become free for its calls \
-             at once. If the machine runs after all, units may be used twice. Units with an unlimited \
-             autonomy stay with the node."
-        }
-        OperatorAction::Unfence { .. } => "The node gets a new lease, and grants licenses again.",
-        OperatorAction::Remove { .. } => {
-            "The node leaves the cluster for good, with its vote. Its id is never used again."
-        }
-        OperatorAction::StepDown { .. } => {
-            "Another voter becomes the leader, within about a second. The node keeps its vote and keeps \
-             granting licenses. No call is affected."
-        }
-        OperatorAction::Drain { .. } => {
-            "The site grants nothing new. Running calls continue, and engines ask other sites. Backup \
-             sets that cover the site become active, unless only operators activate them."
-        }
-        OperatorAction::Resume { .. } => "The site grants licenses again.",
-        OperatorAction::Activate { .. } => {
-            "The backup set grants its units. The vendor learns what was used of them."
-        }
-        OperatorAction::StandDown { .. } => {
-            "The backup set grants nothing new, and ignores the outages in progress. Its calls continue, \
-             and move to production units as these become free."
-        }
-        OperatorAction::Install { .. } => {
-            "This entitlement replaces the one in force. No running call loses its units."
-        }
-        OperatorAction::SyncWithVendor => {
-            "The leader sends a report to the vendor now. The page Vendor shows its content."
-        }
-        OperatorAction::AcknowledgeOutages { .. } => {
-            "This outage and all earlier ones leave the overview and the status, for all operators. \
-             They stay in the history."
-        }
-        OperatorAction::EndSession { .. } => {
-            "The link stops working, and its browser is signed out. If it invited an administrator, \
-             their own invitations end too. A certificate and its invitations stay valid."
-        }
+/// Stops an action whose preview is out of date: it has become harmful, or it would end a newer drain or activation.
+/// Other figures may change, because they must not block an emergency.
+pub(super) async fn check_again(
+    context: &PageContext,
+    action: &OperatorAction,
+) -> Result<(), Status> {
+    let order = action.ended_order(&context.overview);
+    if order != 0 && order != context.query.number(SEEN_ORDER) {
+        return Err(Status::aborted(
+            "since your preview, another drain or activation has begun: check it, and confirm again",
+        ));
     }
+    if !context.query.has(SEEN_HARM)
+        && let Ok(Some(v1::Preview { is_harmful: true, .. })) = fetch_preview(context, action).await
+    {
+        return Err(Status::aborted(
+            "since your preview, this change has become harmful: read the new one, and confirm again",
+        ));
+    }
+    Ok(())
 }
 
-/// What the action would do to this cluster at this moment.
+/// Returns `None` for an action that changes no unit.
+async fn fetch_preview(
+    context: &PageContext,
+    action: &OperatorAction,
+) -> Result<Option<v1::Preview>, Status> {
+    if let OperatorAction::Install { file } = action {
+        let request = v1::PreviewEntitlementRequest { entitlement: decode_upload(file)?.into() };
+        return Ok(context.api.admin().preview_entitlement(request).await?.into_inner().preview);
+    }
+    let Some(change) = action.change(String::new(), 0) else { return Ok(None) };
+    let request = v1::PreviewChangeRequest { change: Some(change) };
+    Ok(context.api.failover().preview_change(request).await?.into_inner().preview)
+}
+
+/// What the action would do to this cluster at this moment, and whether that is harmful.
 async fn preview_effects(
     context: &PageContext,
     action: &OperatorAction,
-) -> Result<Vec<Block>, Status> {
+) -> Result<(Vec<Block>, bool), Status> {
     if let OperatorAction::AcknowledgeOutages { up_to } = action {
-        return open_outage_blocks(context, *up_to).await;
+        return Ok((open_outage_blocks(context, *up_to).await?, false));
     }
     if let OperatorAction::EndSession { number } = action {
-        return revocation_blocks(context, *number).await;
+        return Ok((revocation_blocks(context, *number).await?, false));
     }
-    let preview = if let OperatorAction::Install { file } = action {
-        let request = v1::PreviewEntitlementRequest { entitlement: decode_upload(file)?.into() };
-        let response = context.api.admin().preview_entitlement(request).await?.into_inner();
-        response.preview.map(|preview| v1::Preview { warnings: response.warnings, ..preview })
-    } else {
-        let Some(change) = action.change(String::new(), 0) else { return Ok(Vec::new()) };
-        let request = v1::PreviewChangeRequest { change: Some(change) };
-        context.api.failover().preview_change(request).await?.into_inner().preview
+    let Some(preview) = fetch_preview(context, action).await? else {
+        return Ok((Vec::new(), false));
     };
-    Ok(preview_blocks(context, &preview.unwrap_or_default()))
-}
-
-/// The same result that a command's `--dry-run` prints.
-fn preview_blocks(context: &PageContext, preview: &v1::Preview) -> Vec<Block> {
     let tone = if preview.is_harmful { Tone::Bad } else { Tone::Plain };
-    let mut blocks = vec![Block::notice(tone, context.sentence(&preview.verdict))];
-    blocks.extend(warning_blocks(context, &preview.warnings));
-    if !preview.capacities.is_empty() {
-        let rows = preview.capacities.iter().map(|row| {
-            let tone = if row.after < row.before { Tone::Warn } else { Tone::Plain };
-            [
-                (&row.site).into(),
-                (&row.feature).into(),
-                row.before.into(),
-                Cell::from(row.after).with_tone(tone),
-            ]
-        });
-        let headers = [Text("Site"), Text("Feature"), Number("Units now"), Number("Afterwards")];
-        blocks.push(preview_table(context, Table::new("capacities", &headers, rows)));
+    let mut blocks = vec![Block::notice(tone, &preview.verdict)];
+    if let OperatorAction::Drain { site } | OperatorAction::Resume { site } = action {
+        let drain = context.drain_of(site).map(describe_drain);
+        blocks.extend(drain.map(|drain| Block::text(format!("Site {site} is {drain}."))));
     }
-    if !preview.differences.is_empty() {
-        let rows = preview.differences.iter().map(|row| {
-            [
-                (&row.subject).into(),
-                (&row.property).into(),
-                or_dash(&row.before),
-                or_dash(&row.after),
-            ]
-        });
-        blocks.push(preview_table(
-            context,
-            Table::new(
-                "differences",
-                &[Text("Of"), Text("What"), Text("Now"), Text("Afterwards")],
-                rows,
-            ),
-        ));
-    }
-    if preview.omitted > 0 {
-        blocks.push(Block::Note(format!("{} more rows are omitted.", preview.omitted)));
-    }
-    blocks
+    blocks.extend(warning_blocks(&preview.warnings));
+    blocks.extend(preview_tables(&preview).map(|table| {
+        // No link can repeat an upload, so its tables are neither sorted nor paged.
+        let is_upload = matches!(action, OperatorAction::Install { .. });
+        if is_upload { Block::Table(table) } else { preview_table(context, table) }
+    }));
+    blocks.extend(describe_omitted_rows(&preview).map(Block::Note));
+    Ok((blocks, preview.is_harmful))
 }
 
 /// Shows the outages up to the number `up_to` that are not acknowledged yet.
@@ -229,9 +188,6 @@ fn preview_table(context: &PageContext, table: Table) -> Block {
     Block::Table(table.apply_query(&query))
 }
 
-pub(crate) fn warning_blocks(
-    context: &PageContext,
-    texts: &[String],
-) -> impl Iterator<Item = Block> {
-    texts.iter().map(|text| Block::notice(Tone::Warn, context.sentence(text)))
+pub(crate) fn warning_blocks(texts: &[String]) -> impl Iterator<Item = Block> {
+    texts.iter().map(|text| Block::notice(Tone::Warn, to_sentence(text)))
 }

@@ -7,7 +7,7 @@ use leasehold_pages::Tone;
 use leasehold_pages::map::Resilience;
 use leasehold_wire::v1::{self, LeaseState, NodeRole};
 
-use crate::view::concern::tone;
+use crate::view::problem::tone;
 
 pub(super) fn assess(overview: &ClusterOverview) -> Resilience {
     if let Some(v1::Leaderless { voters, needed, .. }) = &overview.leaderless {

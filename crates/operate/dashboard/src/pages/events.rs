@@ -2,7 +2,8 @@
 //! cluster or tried to. The commands `leasehold events` and `leasehold audit` show the same.
 
 use leasehold_display::{
-    audit_user_label, describe_audit_action, describe_audit_result, describe_event,
+    EventType, audit_host, audit_user_label, describe_audit_action, describe_audit_result,
+    to_sentence,
 };
 use leasehold_pages::Column::Text;
 use leasehold_pages::{Block, Cell, Page, Table, Tone};
@@ -29,8 +30,8 @@ pub(super) fn events_table<'a>(
     events: impl Iterator<Item = &'a v1::Event>,
 ) -> Block {
     let rows = events.map(|event| {
-        let what = Cell::prose(context.sentence(&describe_event(event)))
-            .with_tone(event_tone(&event.kind));
+        let tone = EventType::of(event).map_or_default(EventType::tone);
+        let what = Cell::prose(to_sentence(&event.text)).with_tone(tone);
         let what = match (event.by.as_str(), event.reason.as_str()) {
             ("", _) => what,
             (by, "") => what.with_detail(format!("by {by}")),
@@ -42,49 +43,16 @@ pub(super) fn events_table<'a>(
     Block::Table(table.apply_query(&context.query))
 }
 
-/// Bad: callers may have suffered, or units are at risk. Warn: an operator should look.
-fn event_tone(kind: &str) -> Tone {
-    match kind {
-        "cluster.leaderless"
-        | "cluster.split-brain"
-        | "contact.lapsed"
-        | "lease.ended"
-        | "log.skipped"
-        | "node.contested"
-        | "outage.ended"
-        | "site.down"
-        | "cloud.fork"
-        | "cloud.retired"
-        | "usage.full" => Tone::Bad,
-        "cloud.code-refused"
-        | "cloud.refused"
-        | "cluster.recovered"
-        | "contact.overdue"
-        | "eviction.ordered"
-        | "node.alone"
-        | "node.clock-wrong"
-        | "node.fenced"
-        | "override.lasts"
-        | "set.activated"
-        | "set.closed"
-        | "set.ends"
-        | "site.drain-suspended"
-        | "site.drained"
-        | "usage.dropped"
-        | "usage.journal" => Tone::Warn,
-        _ => Tone::Plain,
-    }
-}
-
 async fn audit_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
     // `without_done` would omit the actions that succeeded.
     let request = v1::ListAuditRequest { limit: MAX_AUDIT_ENTRIES_SHOWN, without_done: false };
     let response = context.api.audit().list_audit(request).await?.into_inner();
     let rows = response.entries.iter().rev().map(|entry| {
         let user = audit_user_label(entry);
-        let host = entry.address.rsplit_once(':').map_or("", |(host, _)| host);
+        let host = audit_host(entry);
         let node = context.overview.node_name(entry.node_id);
-        let action = context.sentence(&describe_audit_action(entry));
+        let action =
+            to_sentence(&describe_audit_action(entry, |id| context.overview.node_name(id)));
         let mut action = Cell::from(action.trim_end_matches('.'));
         if !entry.reason.is_empty() {
             action = action.with_detail(format!("Reason: {}", entry.reason));

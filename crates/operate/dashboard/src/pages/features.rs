@@ -6,8 +6,6 @@
 //! *reserve* is the units that are not allocated to any node. *Frozen* units belonged to a failed
 //! node, and are not free yet. Units are *held back* for a while after their calls have moved.
 
-use std::cmp::Reverse;
-
 use leasehold_display::{
     format_rough_duration, history_lost_calls, history_went_without, ms_since,
 };
@@ -26,7 +24,11 @@ use crate::view::{calls_cell, result_section, seconds_cell};
 const LAST_DAY: Period = Period::Last(DAY_S);
 
 pub(super) async fn list_page(context: &PageContext) -> Page {
-    let table = empty_table().fill_page(&by_utilization(context), feature_row, &context.query);
+    let table = empty_table().fill_page(
+        &by_scarcity(context),
+        |it| feature_row(context, it),
+        &context.query,
+    );
     let table = with_last_day_peaks(context, table).await;
     Page::new(
         "Features",
@@ -34,20 +36,24 @@ pub(super) async fn list_page(context: &PageContext) -> Page {
     )
 }
 
-/// All features, the highest utilization first.
-pub(super) fn by_utilization(context: &PageContext) -> Vec<(&String, &FeatureAvailability)> {
+/// All features, the scarcest first.
+pub(super) fn by_scarcity(context: &PageContext) -> Vec<(&String, &FeatureAvailability)> {
     let mut features = Vec::from_iter(&context.overview.features);
-    features.sort_by_cached_key(|(_, availability)| Reverse(availability.utilization_per_mille()));
+    features.sort_by_cached_key(|(_, availability)| availability.scarcity());
     features
 }
 
-fn feature_row((name, availability): &(&String, &FeatureAvailability)) -> Vec<Cell> {
+fn feature_row(
+    context: &PageContext,
+    (name, availability): &(&String, &FeatureAvailability),
+) -> Vec<Cell> {
+    let [entitled, in_use, free] = unit_cells(context, availability);
     vec![
         feature_cell(name),
         Cell::percentage(availability.entitled - availability.free, availability.entitled),
-        availability.entitled.into(),
-        availability.in_use.into(),
-        free_cell(availability),
+        entitled,
+        in_use,
+        free,
         Cell::from(availability.frozen.saturating_add(availability.held_back)).warn_if_any(),
         Cell::from(availability.waiting).warn_if_any(),
         availability.on_standby.into(),
@@ -68,13 +74,25 @@ fn empty_table() -> Table {
     Table::without_rows("features", &headers).with_empty_text("No entitlement is installed.")
 }
 
-pub(super) fn free_cell(availability: &FeatureAvailability) -> Cell {
-    let tone = if availability.is_exhausted() { Tone::Bad } else { Tone::Plain };
-    let cell = Cell::from(availability.free).with_tone(tone);
-    match availability.free_reserved.min(availability.free) {
+/// The units that are entitled, in use and free.
+pub(super) fn unit_cells(context: &PageContext, units: &FeatureAvailability) -> [Cell; 3] {
+    let with_note = |cell: Cell, count: u64, note: &str| match count {
         0 => cell,
-        reserved => cell.with_detail(format!("{reserved} reserved")),
-    }
+        count => cell.with_detail(format!("{count} {note}")),
+    };
+    let entitled = if units.has_ended {
+        Cell::from(0).with_tone(Tone::Bad).with_detail("the contract has ended")
+    } else {
+        with_note(units.entitled.into(), units.from_burst_sets, "billed by use")
+    };
+    let reported = |count: u64| Cell::from(count).exact_if(context.overview.has_exact_use());
+    let tone = if units.is_exhausted() { Tone::Bad } else { Tone::Plain };
+    let free = reported(units.free).with_tone(tone);
+    [
+        entitled,
+        reported(units.in_use),
+        with_note(free, units.free_reserved.min(units.free), "reserved"),
+    ]
 }
 
 /// Adds a column with the peaks of the last 24 hours. The first cell of each row must be the name
@@ -99,10 +117,11 @@ async fn with_last_day_peaks(context: &PageContext, mut table: Table) -> Block {
 pub(super) async fn detail_page(context: &PageContext) -> Option<Page> {
     let name = context.query.text("name");
     let availability = context.overview.features.get(name)?;
+    let [entitled, in_use, free] = unit_cells(context, availability);
     let facts = Block::Facts(vec![
-        ("Entitled", availability.entitled.into()),
-        ("In use", availability.in_use.into()),
-        ("Free", free_cell(availability)),
+        ("Entitled", entitled),
+        ("In use", in_use),
+        ("Free", free),
         ("Frozen", Cell::from(availability.frozen).warn_if_any()),
         ("Held back", availability.held_back.into()),
         ("Waiting", Cell::from(availability.waiting).warn_if_any()),
@@ -146,12 +165,12 @@ fn pools_table(context: &PageContext, feature: &str) -> Block {
             0 => sets::state_cell(pool.kind(), pool.state()),
             _ => Cell::from("not in force").with_tone(Tone::Warn),
         };
-        let is_standby = pool.state() == v1::SetState::Standby;
+        let is_standby = pool.state() == v1::SetState::Standby && pool.withheld_reason == 0;
         [
             Cell::from(&pool.set).with_link("/sets"),
             state,
             pool.entitled.into(),
-            pool.in_use.into(),
+            Cell::from(pool.in_use).exact_if(context.overview.has_exact_use()),
             pool.free_at_nodes.into(),
             // If the vendor reduces the licensed units, the reserve can be negative until nodes
             // have returned enough of them.

@@ -6,7 +6,7 @@ use std::fmt::{self, Display};
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use leasehold_display::describe_event;
+use leasehold_display::EventType;
 use leasehold_pages::Column::{Number, Text};
 use leasehold_pages::{Block, ROWS_PER_PAGE, Table};
 use leasehold_wire::v1::{self, HistoryDetail, HistoryStep};
@@ -34,23 +34,23 @@ const MAX_CHART_STEPS: i64 = 240;
 const CLOCK_STEPS: [(HistoryStep, i64); 3] =
     [(HistoryStep::Minute, 60), (HistoryStep::Quarter, 900), (HistoryStep::Hour, 3_600)];
 /// The events that can explain a change in the use.
-const MARKED_EVENTS: [&str; 16] = [
-    "cluster.recovered",
-    "contact.lapsed",
-    "entitlement.installed",
-    "eviction.ordered",
-    "lease.ended",
-    "node.alone",
-    "node.fenced",
-    "policy.set",
-    "set.activated",
-    "set.closed",
-    "set.opened",
-    "set.standing-by",
-    "site.down",
-    "site.drained",
-    "site.resumed",
-    "site.up",
+const MARKED_EVENTS: [EventType; 16] = [
+    EventType::ClusterRecovered,
+    EventType::ContactLapsed,
+    EventType::EntitlementInstalled,
+    EventType::EvictionOrdered,
+    EventType::LeaseEnded,
+    EventType::NodeAlone,
+    EventType::NodeFenced,
+    EventType::PolicySet,
+    EventType::SetActivated,
+    EventType::SetClosed,
+    EventType::SetOpened,
+    EventType::SetStandingBy,
+    EventType::SiteDown,
+    EventType::SiteDrained,
+    EventType::SiteResumed,
+    EventType::SiteUp,
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -286,7 +286,7 @@ impl FeatureHistory {
     pub(super) async fn fetch_marked_events<'a>(
         &self,
         context: &'a PageContext,
-        further_kinds: &[&str],
+        further_types: &[EventType],
     ) -> Result<Vec<(i64, impl Display + use<'a>)>, Status> {
         let rows = self.rows.values().next();
         let span_s =
@@ -295,14 +295,15 @@ impl FeatureHistory {
         let mut events = Vec::new();
         for event in context.fetch_events().await?.into_iter().rev() {
             let unix_s = event.unix_ms / 1_000;
-            let kind = event.kind.as_str();
-            let is_marked = MARKED_EVENTS.contains(&kind) || further_kinds.contains(&kind);
-            if is_marked && span_s.contains(&unix_s) {
+            let marked = EventType::of(&event)
+                .filter(|it| MARKED_EVENTS.contains(it) || further_types.contains(it));
+            if let Some(event_type) = marked.filter(|_| span_s.contains(&unix_s)) {
                 // A chart shows few of the texts, so each is made only when it is needed.
                 let text = fmt::from_fn(move |formatter| {
-                    let text = describe_event(&event);
-                    let first_clause = text.split([':', ';']).next().unwrap_or_default();
-                    formatter.write_str(&context.sentence(first_clause))
+                    let node = context.overview.node(event.node_id);
+                    let name =
+                        node.map_or_else(|| event.site.clone() + &event.set, |it| it.name.clone());
+                    formatter.write_str(&event_type.label(&name).unwrap_or_default())
                 });
                 events.push((unix_s, text));
             }

@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 
 use leasehold_display::describe_caller_window;
-use leasehold_health::{ClusterOverview, Subject, outage_concerns};
+use leasehold_health::{ClusterOverview, Subject, outage_problems};
 use leasehold_pages::Column::{MinorNumber, Number, Text};
 use leasehold_pages::incident::{IncidentView, Incidents};
 use leasehold_pages::{Block, Button, Cell, Page, Section, Table};
@@ -16,7 +16,7 @@ use super::{PageContext, feature_cell, features};
 use crate::map;
 use crate::timeline::timeline;
 use crate::view::chart::ChartSource;
-use crate::view::concern::{concern, incident_card};
+use crate::view::problem::{incident_card, problem_view};
 use crate::view::{calls_cell, result_section};
 
 /// More incidents would hide the rest of the page. The worst ones come first.
@@ -47,9 +47,9 @@ async fn incident_blocks(context: &PageContext) -> Vec<Block> {
         shown.map(|it| (it.subject.clone(), incident_card(context, it))).collect();
     add_timelines(context, &mut found).await;
     // Other incidents must not push an outage off the page.
-    let outages = outage_concerns(&context.overview)
+    let outages = outage_problems(&context.overview)
         .into_iter()
-        .map(|outage| concern(context, outage).into());
+        .map(|outage| problem_view(context, outage).into());
     let cards = found.into_iter().map(|(_, incident)| incident).chain(outages).collect();
     let mut blocks = vec![Block::Incidents(Incidents { cards })];
     if omitted > 0 {
@@ -109,9 +109,10 @@ fn key_figures(overview: &ClusterOverview) -> Section {
 
 /// The page "Features" has all features, and all columns.
 fn free_license_blocks(context: &PageContext) -> Vec<Block> {
-    let features = features::by_utilization(context);
+    let features = features::by_scarcity(context);
     let rows = features.iter().take(MAX_FEATURES_SHOWN).map(|(name, units)| {
-        [feature_cell(name), units.entitled.into(), units.in_use.into(), features::free_cell(units)]
+        let [entitled, in_use, free] = features::unit_cells(context, units);
+        [feature_cell(name), entitled, in_use, free]
     });
     let table = Table::new(
         "features",

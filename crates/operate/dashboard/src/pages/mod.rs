@@ -27,7 +27,7 @@ mod what_if;
 use std::sync::Arc;
 
 pub(crate) use capacity::csv as capacity_csv;
-use leasehold_display::{format_list, quote_for_shell, to_sentence};
+use leasehold_display::{Operation, format_list, quote_for_shell};
 use leasehold_health::ClusterOverview;
 use leasehold_pages::{
     Block, Button, Cell, Form, FormField, Icon, Input, MenuGroup, Page, PageQuery, Tone, build_url,
@@ -37,7 +37,6 @@ use leasehold_transport::Role;
 use leasehold_wire::v1;
 use tonic::Status;
 
-use crate::DashboardBackend;
 use crate::api::InProcessApi;
 use crate::authentication::SignedInUser;
 use crate::changes::OperatorAction;
@@ -111,33 +110,30 @@ pub(crate) struct PageContext {
     pub(crate) session: Arc<Session>,
     pub(crate) query: PageQuery,
     pub(crate) overview: Arc<ClusterOverview>,
-    required_role: fn(&str) -> Role,
 }
 
 impl PageContext {
     pub(crate) fn new(
-        backend: &DashboardBackend,
         user: &SignedInUser,
         query: PageQuery,
         overview: Arc<ClusterOverview>,
     ) -> Self {
         let api = user.api.clone();
         let session = Arc::clone(&user.session);
-        Self { api, session, query, overview, required_role: backend.required_role }
+        Self { api, session, query, overview }
     }
 
-    /// Returns the role that an API method requires, if the user lacks it. This only decides what a
+    /// Returns the role that an operation requires, if the user lacks it. This only decides what a
     /// page offers: the API checks the role in any case.
-    pub(crate) fn missing_role(&self, method: &str) -> Option<Role> {
-        let required = (self.required_role)(&format!("/leasehold.v1.{method}"));
-        (self.session.user.role() < required).then_some(required)
+    pub(crate) fn missing_role(&self, operation: Operation) -> Option<Role> {
+        Some(operation.role()).filter(|required| self.session.user.role() < *required)
     }
 
     /// The button that leads to the preview of an action.
     pub(crate) fn action_button(&self, action: &OperatorAction) -> Button {
         let label = action.label(&self.overview) + "…";
         let mut button = Button::link(label, action.preview_url());
-        button.missing_role = self.missing_role(action.rpc_method()).map(Role::as_str);
+        button.missing_role = self.missing_role(action.operation()).map(Role::as_str);
         if action.confirmation_name(&self.overview).is_some() { button.dangerous() } else { button }
     }
 
@@ -172,11 +168,6 @@ impl PageContext {
         let text = self.query.text("tenant");
         (self.overview.status.has_policy || !text.is_empty())
             .then(|| FormField::new("tenant", "Tenant", text, Input::Optional))
-    }
-
-    /// A message of the admin API as a sentence, with the names of nodes in place of their ids.
-    pub(crate) fn sentence(&self, message: &str) -> String {
-        to_sentence(&self.overview.name_nodes(message))
     }
 
     /// A GET form that reloads this page with other query fields.

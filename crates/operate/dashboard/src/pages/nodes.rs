@@ -9,14 +9,14 @@ use leasehold_display::{
     SiteState, describe_drain, format_list, format_us_as_ms, is_site_fenced, lease_state_name,
     node_role_label,
 };
-use leasehold_health::{SLOW_SYNC_US, node_concerns};
+use leasehold_health::{SLOW_SYNC_US, node_problems};
 use leasehold_pages::Column::{MinorNumber, MinorText, Number, Text};
 use leasehold_pages::{Block, Cell, Page, Section, Table, Tone};
 use leasehold_wire::v1::{self, LeaseState};
 
 use super::{PageContext, events, or_dash};
 use crate::changes::OperatorAction;
-use crate::view::concern::concern;
+use crate::view::problem::problem_view;
 use crate::view::{node_state, result_section, time_ago_cell};
 
 pub(super) fn list_page(context: &PageContext) -> Page {
@@ -60,18 +60,19 @@ fn sites_table(context: &PageContext) -> Block {
         let nodes = context.overview.nodes().filter(|node| node.site == site.name);
         let running_fenced = nodes.filter(|node| is_running_fenced(node)).count() as u64;
         let nodes_up = u64::from(site.live_nodes) + running_fenced;
-        let name = site.name.clone();
-        let action = if site.drained {
-            OperatorAction::Resume { site: name }
-        } else {
-            OperatorAction::Drain { site: name }
-        };
+        let drain = context.drain_of(&site.name);
+        let actions = [
+            drain.map(|_| OperatorAction::Resume { site: site.name.clone() }),
+            drain
+                .is_none_or(|drain| drain.ends_in_ms.is_some())
+                .then(|| OperatorAction::Drain { site: site.name.clone() }),
+        ];
         [
             (&site.name).into(),
             site_state_cell(context, site),
             Cell::with_sort_key(format!("{nodes_up} of {}", site.nodes), nodes_up),
             (site.live_nodes > 0).then_some(site.checkouts).into(),
-            Cell::buttons([context.action_button(&action)]),
+            Cell::buttons(actions.iter().flatten().map(|action| context.action_button(action))),
         ]
     });
     let headers =
@@ -104,7 +105,7 @@ fn site_state_cell(context: &PageContext, site: &v1::SiteStatus) -> Cell {
 pub(super) async fn detail_page(context: &PageContext) -> Option<Page> {
     let node = context.overview.node(context.query.number("id"))?;
     let concerns = Vec::from_iter(
-        node_concerns(&context.overview, node).into_iter().map(|it| concern(context, it)),
+        node_problems(&context.overview, node).into_iter().map(|it| problem_view(context, it)),
     );
     let concerns_block = (!concerns.is_empty()).then_some(Block::Concerns(concerns));
     let calls = context.overview.running_calls(node);
@@ -117,9 +118,11 @@ pub(super) async fn detail_page(context: &PageContext) -> Option<Page> {
         ("Units frozen", Cell::from(node.units_frozen).warn_if_any()),
         ("Disk sync", disk_sync_cell(node)),
     ]);
+    let is_isolated = node.lease() == LeaseState::Alone;
+    let lease = if is_isolated { "isolated" } else { lease_state_name(node.lease()) };
     let protocol = Block::Facts(vec![
         ("Role", role_cell(node)),
-        ("Lease", lease_state_name(node.lease()).replace("alone", "isolated").into()),
+        ("Lease", lease.into()),
         ("Units held", node.units_lent.into()),
         ("Log entries behind", node.entries_behind.filter(|_| node.is_up).into()),
     ]);

@@ -10,7 +10,7 @@ use leasehold_wire::v1;
 
 use super::PageContext;
 use crate::changes::preview::warning_blocks;
-use crate::view::concern::tone;
+use crate::view::problem::tone;
 
 /// Shows what would be left without a site: whether a quorum remains, and whether the
 /// running calls there would find license units elsewhere.
@@ -56,8 +56,9 @@ pub(super) fn what_if_blocks(
         Number("Not covered"),
     ];
     let table = Table::new("losses", &headers, rows).with_empty_text("No call runs there.");
-    let verdict = stop_verdict(&format!("site {site}"), response);
-    let verdict = Block::notice(tone(verdict.grade), context.sentence(&verdict.sentence));
-    let warnings = warning_blocks(context, &response.warnings);
+    let verdict =
+        stop_verdict(&format!("site {site}"), response, |id| context.overview.node_name(id));
+    let verdict = Block::notice(tone(verdict.grade), verdict.sentence);
+    let warnings = warning_blocks(&response.warnings);
     [verdict].into_iter().chain(warnings).chain([facts, Block::Table(table)]).collect()
 }

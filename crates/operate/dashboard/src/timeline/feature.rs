@@ -1,6 +1,7 @@
 //! The timeline of a feature that runs out: the recent events that may have changed its
 //! units, and the last caller who went without it.
 
+use leasehold_display::EventType;
 use leasehold_health::{ClusterOverview, Subject, harm_subject};
 use leasehold_pages::Tone;
 use leasehold_pages::incident::Step;
@@ -17,7 +18,8 @@ pub(super) fn steps(overview: &ClusterOverview, feature: &str, events: &[v1::Eve
     let since_ms = overview.unix_ms_before(MAX_EVENT_AGE_MS);
     let relevant = events.iter().rev().filter(|event| {
         event.unix_ms >= since_ms
-            && (event.kind == "entitlement.installed" || sets.contains(&&event.set))
+            && (EventType::of(event) == Some(EventType::EntitlementInstalled)
+                || sets.contains(&&event.set))
     });
     let named: Vec<_> = relevant.map(|event| (event, event.set.as_str())).collect();
 

@@ -1,13 +1,13 @@
 //! The timeline of an incident: what has happened, in few words, and what the cluster does next.
-//! Each subject has a module that chooses its steps. This one words the entries of the event log.
+//! Each subject has a module that chooses its steps.
 
 mod feature;
 mod leaderless;
 mod site;
 mod vendor;
 
-use leasehold_display::FailoverEvent::{
-    self, NewLeader, NodeDown, NodeFenced, NodeIsolated, NodeReconnected, NodeStopped, NodeUp,
+use leasehold_display::EventType::{
+    self, LeaseClosed, LeaseEnded, LeaseOpened, NodeAlone, NodeFenced, NodeHeard, NodeLeads,
 };
 use leasehold_display::{format_list, format_rough_duration, format_timestamp};
 use leasehold_health::{ClusterOverview, Subject};
@@ -21,30 +21,6 @@ const STEPS_AT_EACH_END: usize = 4;
 const SHOW_DATE_AFTER_MS: u64 = 12 * 3_600_000;
 /// The nodes of a site that fails send their last heartbeats within this time of each other.
 const SAME_STEP_MS: u64 = 2_000;
-
-/// The kind of each event that a timeline shows, its tone, and the words before and after its names.
-const WORDINGS: [(&str, Tone, &str, &str); 20] = [
-    ("lease.ended", Tone::Bad, "", " declared down"),
-    ("lease.closed", Tone::Warn, "", " stopped"),
-    ("lease.opened", Tone::Good, "", " came up"),
-    ("node.alone", Tone::Warn, "", " became isolated"),
-    ("node.heard", Tone::Good, "", " reconnected"),
-    ("node.fenced", Tone::Warn, "", " fenced"),
-    ("node.unfenced", Tone::Good, "", " unfenced"),
-    ("node.leads", Tone::Good, "", " became the leader"),
-    ("units.thawed", Tone::Good, "Frozen units of ", " released"),
-    ("site.down", Tone::Bad, "Site ", " declared down"),
-    ("site.up", Tone::Good, "Site ", " came back"),
-    ("site.drained", Tone::Warn, "Site ", " drained"),
-    ("site.resumed", Tone::Good, "Site ", " resumed"),
-    ("set.activated", Tone::Good, "Backup set ", " activated"),
-    ("set.draining", Tone::Plain, "Backup set ", " stood down"),
-    ("set.standing-by", Tone::Plain, "Backup set ", " back on standby"),
-    ("set.opened", Tone::Good, "Set ", " began to grant"),
-    ("set.closed", Tone::Plain, "Set ", " grants nothing"),
-    ("set.placed", Tone::Plain, "Placement of set ", " changed"),
-    ("entitlement.installed", Tone::Plain, "Entitlement installed", ""),
-];
 
 /// An event, and the name of its node, site or set.
 type NamedEvent<'a> = (&'a v1::Event, &'a str);
@@ -68,29 +44,26 @@ pub(crate) fn timeline(
 fn first_failure_of(node: u64, newest_first: &[v1::Event]) -> Option<u64> {
     first_since(
         newest_first.iter().filter(|event| event.node_id == node),
-        &[NodeUp, NodeReconnected],
-        &[NodeDown, NodeStopped, NodeIsolated, NodeFenced],
+        &[LeaseOpened, NodeHeard],
+        &[LeaseEnded, LeaseClosed, NodeAlone, NodeFenced],
     )
 }
 
 /// The number of the first event of a kind in `failures` after the last one in `recoveries`.
 fn first_since<'a>(
     newest_first: impl Iterator<Item = &'a v1::Event>,
-    recoveries: &[FailoverEvent],
-    failures: &[FailoverEvent],
+    recoveries: &[EventType],
+    failures: &[EventType],
 ) -> Option<u64> {
-    let is_among = |kinds: &[FailoverEvent], event: &v1::Event| {
-        kinds.iter().any(|kind| kind.is_kind_of(event))
-    };
-    let since = newest_first.take_while(|event| !is_among(recoveries, event));
-    since.filter(|event| is_among(failures, event)).map(|event| event.number).min()
+    let since = newest_first.take_while(|event| !EventType::includes(recoveries, event));
+    since.filter(|event| EventType::includes(failures, event)).map(|event| event.number).min()
 }
 
 fn event_steps(overview: &ClusterOverview, oldest_first: &[NamedEvent<'_>]) -> Vec<Step> {
     let runs = oldest_first.chunk_by(|(left, _), (right, _)| {
         left.kind == right.kind
             && left.by == right.by
-            && !NewLeader.is_kind_of(left)
+            && EventType::of(left) != Some(NodeLeads)
             && left.unix_ms.abs_diff(right.unix_ms) <= SAME_STEP_MS
     });
     runs.filter_map(|run| event_step(overview, run)).collect()
@@ -99,23 +72,24 @@ fn event_steps(overview: &ClusterOverview, oldest_first: &[NamedEvent<'_>]) -> V
 /// One step for events of one kind, such as the end of all leases at a site.
 fn event_step(overview: &ClusterOverview, run: &[NamedEvent<'_>]) -> Option<Step> {
     let (first, _) = run.first()?;
-    let (_, tone, before, after) = WORDINGS.iter().find(|(kind, ..)| *kind == first.kind)?;
+    let event_type = EventType::of(first)?;
     let mut names: Vec<&str> = run.iter().map(|(_, name)| *name).collect();
     names.dedup();
     let by = if first.by.is_empty() { String::new() } else { format!(" by {}", first.by) };
-    Some(past_step(
-        overview,
-        first.unix_ms,
-        *tone,
-        format!("{before}{}{after}{by}", format_list(names)),
-    ))
+    let text = event_type.label(&format_list(names))? + &by;
+    Some(past_step(overview, first.unix_ms, event_type.tone(), text))
 }
 
-fn past_step(overview: &ClusterOverview, unix_ms: i64, tone: Tone, text: String) -> Step {
-    let time = overview.format_time(unix_ms);
+pub(crate) fn past_step(
+    overview: &ClusterOverview,
+    unix_ms: i64,
+    tone: Tone,
+    text: String,
+) -> Step {
     let has_date = unix_ms < overview.unix_ms_before(SHOW_DATE_AFTER_MS);
-    let time_of_day = time.split_once(' ').filter(|_| !has_date).map(|(_, clock)| clock);
-    let step = Step::new(time_of_day.unwrap_or(&time), tone, text);
+    let time =
+        if has_date { overview.format_time(unix_ms) } else { overview.format_clock(unix_ms) };
+    let step = Step::new(&time, tone, text);
     Step { datetime: format_timestamp(unix_ms), has_date, ..step }
 }
 

@@ -1,8 +1,8 @@
 //! The timeline of an incident at a site: its entries in the event log, in few words, followed by
 //! where the site's calls run now and what the cluster does next.
 
-use leasehold_display::FailoverEvent::{
-    BackupActivated, NewLeader, SiteDown, SiteDrained, SiteRecovered,
+use leasehold_display::EventType::{
+    self, NodeLeads, SetActivated, SiteDown, SiteDrained, SiteWell,
 };
 use leasehold_display::{format_count, format_list};
 use leasehold_health::{CheckoutFlows, ClusterOverview, covers_site};
@@ -24,7 +24,7 @@ pub(super) fn steps(overview: &ClusterOverview, site: &str, events: &[v1::Event]
     // An election and the start of a backup set precede the first event about the node that has failed.
     let is_recent = |event: &&v1::Event| {
         first_number.is_some_and(|first| event.number >= first)
-            || ((NewLeader.is_kind_of(event) || BackupActivated.is_kind_of(event))
+            || (EventType::includes(&[NodeLeads, SetActivated], event)
                 && silent_since_ms.is_some_and(|ms| event.unix_ms >= ms))
     };
     let recent = events.iter().rev().filter(is_recent);
@@ -60,13 +60,14 @@ fn first_event_number(
     let has_outage =
         overview.failover.sites.iter().any(|record| record.name == site && record.outage.is_some());
     let own = events.iter().filter(|event| has_outage && event.site == site);
-    of_nodes.chain(first_since(own, &[SiteRecovered], &[SiteDown, SiteDrained])).min()
+    of_nodes.chain(first_since(own, &[SiteWell], &[SiteDown, SiteDrained])).min()
 }
 
 /// The node, site or backup set of an event. `None`: the event has no bearing on the site.
 fn name_in<'a>(overview: &'a ClusterOverview, site: &str, event: &'a v1::Event) -> Option<&'a str> {
     if let Some(node) = overview.node(event.node_id) {
-        return (node.site == site || NewLeader.is_kind_of(event)).then_some(node.name.as_str());
+        return (node.site == site || EventType::of(event) == Some(NodeLeads))
+            .then_some(node.name.as_str());
     }
     if event.site == site {
         return Some(&event.site);

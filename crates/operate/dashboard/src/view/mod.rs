@@ -1,9 +1,9 @@
 //! Turns values and errors of the admin API into parts of pages.
 
 pub(crate) mod chart;
-pub(crate) mod concern;
+pub(crate) mod problem;
 
-use leasehold_display::{format_rough_duration, format_seconds, node_state_label, to_sentence};
+use leasehold_display::{format_rough_duration, format_seconds, to_sentence};
 use leasehold_health::ClusterOverview;
 use leasehold_pages::{Block, Cell, Section, Tone};
 use leasehold_wire::v1::{self, CallCount};
@@ -43,14 +43,5 @@ pub(crate) fn node_state(
     if overview.is_removed() && node.node_id != overview.status.answering_node {
         return (Tone::Plain, "not known");
     }
-    let state = node_state_label(node, overview.leaderless.as_ref());
-    let tone = match state {
-        // Without a leader, a node that is up may still grant nothing.
-        "up" if overview.leaderless.is_some() => Tone::Plain,
-        "up" => Tone::Good,
-        "down" | "down or isolated" | "unreachable" => Tone::Bad,
-        "removed" | "not known" => Tone::Plain,
-        _ => Tone::Warn,
-    };
-    (tone, state)
+    leasehold_display::node_state(node, overview.leaderless.as_ref())
 }

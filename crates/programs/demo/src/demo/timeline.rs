@@ -12,7 +12,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use leasehold_display::describe_event;
+use leasehold_display::EventType::{
+    self, SetActivated, SetDraining, SetStandingBy, SiteDown, SiteUp, UnitsThawed,
+};
 use leasehold_wire::v1;
 use serde::Serialize;
 use tokio::time::MissedTickBehavior;
@@ -114,8 +116,8 @@ const LEADER_DOWNTIME: Duration = Duration::from_secs(4);
 /// units, and the demo would have to wait another 30 s for the units that they leave.
 const HANG_UP_AFTER_RESTART_MS: u64 = 29_000;
 /// The events that the screen shows without `--details`.
-const STORY_EVENTS: [&str; 6] =
-    ["site.down", "site.up", "set.activated", "set.draining", "set.standing-by", "units.thawed"];
+const STORY_EVENTS: [EventType; 6] =
+    [SiteDown, SiteUp, SetActivated, SetDraining, SetStandingBy, UnitsThawed];
 
 /// Returns the times at which the follower and the leader are killed. The follower runs again
 /// before the leader is killed.
@@ -379,10 +381,8 @@ impl<'a> DemoTimeline<'a> {
     /// Prints the cluster's new events, and a change of leader.
     fn print_events(&mut self, observation: &ClusterObservation) -> anyhow::Result<()> {
         for event in &observation.events {
-            if self.screen.shows_details() {
-                self.print_message(&self.with_node_names(&event.text))?;
-            } else if STORY_EVENTS.contains(&event.kind.as_str()) {
-                self.print_message(&self.with_node_names(&describe_event(event)))?;
+            if self.screen.shows_details() || EventType::includes(&STORY_EVENTS, event) {
+                self.print_message(&event.text)?;
             }
         }
         let leader = observation.leader();
@@ -393,14 +393,6 @@ impl<'a> DemoTimeline<'a> {
             self.leader = leader;
         }
         Ok(())
-    }
-
-    /// Replaces node numbers from the event log with the names on the screen.
-    fn with_node_names(&self, text: &str) -> String {
-        let nodes = self.cluster.nodes().iter().enumerate();
-        nodes.fold(text.to_owned(), |text, (index, node)| {
-            text.replace(&format!("node {}", node_id_at(index)), &node.name)
-        })
     }
 
     fn print_message(&mut self, text: &str) -> anyhow::Result<()> {

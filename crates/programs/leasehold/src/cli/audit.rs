@@ -5,15 +5,17 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
+use leasehold_display::Column::Text;
 use leasehold_display::{
-    audit_result_name, audit_user_label, describe_audit_action, describe_audit_result,
-    format_timestamp, new_table, render_table,
+    audit_host, audit_result_name, audit_user_label, describe_audit_action, describe_audit_result,
+    format_rows, format_timestamp,
 };
 use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::fanout::warn_of_silent_nodes;
+use super::members::node_name;
 use super::print::non_empty;
 use super::{Failure, Output};
 
@@ -56,13 +58,6 @@ struct AuditRow {
     detail: Option<String>,
     /// How many identical attempts were merged into this entry.
     times: u32,
-    /// The texts for the table.
-    #[serde(skip)]
-    user_text: String,
-    #[serde(skip)]
-    action_text: String,
-    #[serde(skip)]
-    result_text: String,
 }
 
 pub(super) async fn run(options: &AuditOptions, output: Output) -> Result<(), Failure> {
@@ -73,16 +68,14 @@ pub(super) async fn run(options: &AuditOptions, output: Output) -> Result<(), Fa
     let response = target.call(target.audit().list_audit(request)).await?;
     let v1::ListAuditResponse { entries, silent_nodes } = response;
     warn_of_silent_nodes(&silent_nodes, "their newest entries may be");
+    let text = text(&entries);
     let entries = entries.into_iter().map(AuditRow::from).collect();
-    output.print(&AuditOutput { entries, silent_nodes }, AuditOutput::text)
+    output.print(&AuditOutput { entries, silent_nodes }, |_| text)
 }
 
 impl From<v1::AuditEntry> for AuditRow {
     fn from(entry: v1::AuditEntry) -> Self {
         Self {
-            user_text: audit_user_label(&entry).to_owned(),
-            action_text: describe_audit_action(&entry),
-            result_text: describe_audit_result(&entry),
             result: audit_result_name(entry.result()),
             at: format_timestamp(entry.unix_ms),
             node: entry.node_id,
@@ -100,32 +93,21 @@ impl From<v1::AuditEntry> for AuditRow {
     }
 }
 
-const COLUMNS: [&str; 6] = ["TIME", "NODE", "WHO", "FROM", "ACTION", "RESULT"];
-
-impl AuditOutput {
-    fn text(&self) -> String {
-        if self.entries.is_empty() {
-            return "no change and no refused attempt is recorded\n".to_owned();
-        }
-        let mut table = new_table(&COLUMNS, &[]);
-        table.add_rows(self.entries.iter().map(AuditRow::cells));
-        render_table(&table)
+fn text(entries: &[v1::AuditEntry]) -> String {
+    if entries.is_empty() {
+        return "no change and no refused attempt is recorded\n".to_owned();
     }
-}
-
-impl AuditRow {
-    fn cells(&self) -> [String; COLUMNS.len()] {
-        let role = self.role.as_ref().map(|role| format!(" ({role})")).unwrap_or_default();
-        let host = self.address.rsplit_once(':').map_or(&*self.address, |(host, _)| host);
-        let reason =
-            self.reason.as_ref().map(|reason| format!(" \"{reason}\"")).unwrap_or_default();
+    let rows = entries.iter().map(|entry| {
+        let role = non_empty(entry.role.clone()).map_or_default(|role| format!(" ({role})"));
+        let reason = non_empty(entry.reason.clone()).map_or_default(|it| format!(" \"{it}\""));
         [
-            self.at.clone().unwrap_or_else(|| "-".to_owned()),
-            super::members::node_name(self.node),
-            self.user_text.clone() + &role,
-            host.to_owned(),
-            super::members::with_names(&self.action_text) + &reason,
-            self.result_text.clone(),
+            format_timestamp(entry.unix_ms).into(),
+            node_name(entry.node_id).into(),
+            (audit_user_label(entry).to_owned() + &role).into(),
+            audit_host(entry).into(),
+            (describe_audit_action(entry, node_name) + &reason).into(),
+            describe_audit_result(entry).into(),
         ]
-    }
+    });
+    format_rows(&["Time", "Node", "Who", "From", "Action", "Result"].map(Text), rows)
 }

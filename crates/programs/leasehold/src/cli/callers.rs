@@ -48,8 +48,12 @@ pub(super) struct CallersOutput {
     /// What the answering node does while it has no leader, and units with an autonomy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) isolated: Option<IsolatedOutput>,
+    /// Whether callers are served.
     #[serde(skip)]
-    pub(super) text: String,
+    headline: String,
+    /// Who was not, and the outages.
+    #[serde(skip)]
+    details: String,
 }
 
 #[derive(Debug, Serialize)]
@@ -87,7 +91,7 @@ struct CauseRow {
 
 impl From<v1::CallerStatus> for CallersOutput {
     fn from(callers: v1::CallerStatus) -> Self {
-        let text = text(&callers);
+        let (headline, details) = (headline(&callers), details(&callers));
         let [lost, went_without] =
             [callers.lost_license, callers.went_without].map(Option::unwrap_or_default);
         Self {
@@ -106,12 +110,17 @@ impl From<v1::CallerStatus> for CallersOutput {
             open_outages: callers.open_outages.iter().map(OutageRow::from).collect(),
             open_outage_count: callers.open_outage_count,
             isolated: None,
-            text,
+            headline,
+            details,
         }
     }
 }
 
 impl CallersOutput {
+    pub(super) fn text(&self) -> String {
+        self.headline.clone() + &self.details
+    }
+
     /// Names the cause in the first line, because the cluster's counts end with the last leader.
     pub(super) fn with_leader(self, leader: Option<u64>, holds_unlimited: bool) -> Self {
         if leader.is_some() {
@@ -122,8 +131,7 @@ impl CallersOutput {
         } else {
             "this node has no leader, so it stops granting licenses. It can't tell if other nodes serve"
         };
-        let first = line("callers", outlook);
-        Self { text: first + self.text.split_once('\n').map_or("", |(_, rest)| rest), ..self }
+        Self { headline: line("callers", outlook), ..self }
     }
 
     /// Replaces the first line by what this node does without a leader.
@@ -131,9 +139,9 @@ impl CallersOutput {
         let Some(service) = service else { return self };
         let is_served = service.obstacle.is_empty() && service.exhausted_features.is_empty();
         let verdict = if is_served { "served here" } else { "FAILING here" };
-        let text = line("callers", &format!("{verdict}: {}", describe_isolated_service(&service)))
-            + &line("meanwhile", &describe_isolation_limits(&service))
-            + self.text.split_once('\n').map_or("", |(_, rest)| rest);
+        let headline =
+            line("callers", &format!("{verdict}: {}", describe_isolated_service(&service)))
+                + &line("meanwhile", &describe_isolation_limits(&service));
         let isolated = Some(IsolatedOutput {
             sets: service.sets,
             activated_sets: service.activated_sets,
@@ -142,7 +150,7 @@ impl CallersOutput {
             free_units: service.free_units,
             contact_left_ms: service.contact_left_ms,
         });
-        Self { isolated, text, ..self }
+        Self { isolated, headline, ..self }
     }
 }
 
@@ -166,14 +174,18 @@ fn line(label: &str, text: &str) -> String {
     format!("{label:<13}{text}\n")
 }
 
-fn text(callers: &v1::CallerStatus) -> String {
+fn headline(callers: &v1::CallerStatus) -> String {
     let verdict = match callers.condition() {
         CallerCondition::Served => "served: ",
         CallerCondition::Recovered => "recovered: ",
         CallerCondition::Failing => "FAILING: ",
         CallerCondition::Unknown | CallerCondition::Unspecified => "",
     };
-    let mut text = line("callers", &format!("{verdict}{}", describe_recent_callers(callers)));
+    line("callers", &format!("{verdict}{}", describe_recent_callers(callers)))
+}
+
+fn details(callers: &v1::CallerStatus) -> String {
+    let mut text = String::new();
     let is_worst_lost = callers.harmed.first().is_some_and(|worst| worst.has_lost_license);
     for has_lost in [is_worst_lost, !is_worst_lost] {
         let label = if has_lost { "lost calls" } else { "denied" };

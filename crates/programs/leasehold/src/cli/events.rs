@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use clap::Args;
 use jiff::Timestamp;
-use leasehold_display::describe_event;
 use leasehold_display::format_local_time;
 use leasehold_wire::v1;
 use serde::Serialize;
@@ -164,11 +163,8 @@ impl EventReader {
         self.stream_state = EventStreamState::Connected;
         loop {
             match events.message().await {
-                Ok(Some(v1::EventsResponse { event: Some(mut event) })) => {
+                Ok(Some(v1::EventsResponse { event: Some(event) })) => {
                     self.last_event_number = event.number;
-                    if self.output == Output::Table {
-                        event.text = describe_event(&event);
-                    }
                     if event.unix_ms >= self.from_unix_ms {
                         self.output.print_line(&EventRow::from(event), text)?;
                     }

@@ -4,10 +4,12 @@
 //! command first fetches a [`LeaderCheck`], which warns on standard error if there is no leader.
 //! The command then prints the stale result anyway, and exits with code 3 so that scripts notice.
 
-use leasehold_display::{format_duration, recovery_advice};
+use leasehold_display::format_duration;
+use leasehold_health::leaderless_advice;
 use leasehold_wire::v1;
 use serde::Serialize;
 
+use super::members::node_name;
 use super::print::{Code, Effect, print_notice};
 use super::{AdminTarget, Exit, Failure, Output};
 
@@ -173,36 +175,13 @@ impl LeaderlessStatus {
             _ => format!(" {} do not answer.", format_node_ids(&self.silent)),
         };
         let verb = if self.answering.len() == 1 { "answers" } else { "answer" };
-        let has_quorum = self.answering.len() >= self.quorum as usize;
-        let recovery =
-            if has_quorum { String::new() } else { format!(". {}", recovery_advice(&self.silent)) };
         format!(
-            "THERE IS NO LEADER. The state shown here is {age} old. {} {verb}.{silent} A new leader needs {} of the {voter_count} \
-             voters: {}{recovery}",
+            "THERE IS NO LEADER. The state shown here is {age} old. {} {verb}.{silent} A new leader needs {} of the \
+             {voter_count} voters. {}",
             format_node_ids(&self.answering),
             self.quorum,
-            self.repair_advice()
+            leaderless_advice(&self.answer, |id| format!("node {}", node_name(id)))
         )
-    }
-
-    /// How to get the silent voters back. An operator took a fenced node out of service on purpose,
-    /// so the advice never is to start it.
-    fn repair_advice(&self) -> String {
-        const NETWORK: &str = "repair the network between the nodes";
-        let silent_voters = |is_fenced: bool| -> Vec<u64> {
-            let silent = self.answer.voters.iter().filter(|voter| !voter.answers);
-            silent.filter(|voter| voter.is_fenced == is_fenced).map(|voter| voter.node_id).collect()
-        };
-        let fenced = silent_voters(true);
-        if fenced.is_empty() {
-            return format!("start the nodes that do not answer, or {NETWORK}");
-        }
-        let start = match &silent_voters(false)[..] {
-            [] => String::new(),
-            others => format!("start {}, or ", format_node_ids(others).to_lowercase()),
-        };
-        let fenced = format_node_ids(&fenced).to_lowercase();
-        format!("{start}{NETWORK}. A fenced node votes again when it is repaired: {fenced}")
     }
 
     /// Whether this node answers. Returns `None` if it is not a voter, and so was not asked.
@@ -219,7 +198,7 @@ impl LeaderlessStatus {
 
 /// Names nodes, such as `Nodes 1 and 3`.
 fn format_node_ids(nodes: &[u64]) -> String {
-    let names: Vec<String> = nodes.iter().map(u64::to_string).collect();
+    let names: Vec<String> = nodes.iter().copied().map(node_name).collect();
     match &names[..] {
         [] => "No node".to_owned(),
         [node] => format!("Node {node}"),
@@ -245,24 +224,13 @@ mod tests {
 
     #[test]
     fn without_a_leader_a_command_says_how_old_its_result_is_and_which_nodes_answer() {
-        assert_eq!(
-            without_leader().text(),
-            "THERE IS NO LEADER. The state shown here is 4m 12s old. Node 1 answers. Nodes 2 and 3 do not answer. A new \
-             leader needs 2 of the 3 voters: start the nodes that do not answer, or repair the network between the nodes. \
-             If they stay away, see `leasehold recover --lost 2,3 --dry-run`"
-        );
+        let text = without_leader().text();
+        let start = "THERE IS NO LEADER. The state shown here is 4m 12s old. Node 1 answers. Nodes 2 and 3 do not answer. A \
+                     new leader needs 2 of the 3 voters. Start node 2, node 3, or else";
+        assert!(text.starts_with(start) && text.contains("recover --lost 2,3 --dry-run"), "{text}");
         let leader_check = LeaderCheck { leaderless: Some(without_leader()) };
         assert_eq!(leader_check.require_leader().unwrap_err().exit(), Exit::Unreachable);
         assert!(LeaderCheck::default().require_leader().is_ok());
-    }
-
-    #[test]
-    fn the_advice_never_is_to_start_a_fenced_node() {
-        let mut leaderless = without_leader();
-        leaderless.answer.voters[2].is_fenced = true;
-        assert!(leaderless.text().contains("voters: start node 2, or repair"));
-        leaderless.answer.voters[1].is_fenced = true;
-        assert!(!leaderless.text().contains("start"), "{}", leaderless.text());
     }
 
     #[test]

@@ -1,31 +1,22 @@
 //! What a command learns about the cluster's nodes from the one that answers: their names, for texts, and their
 //! addresses, for the profile's next command.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{LazyLock, OnceLock};
+use std::sync::OnceLock;
 
-use leasehold_display::NodeNames;
+use leasehold_types::names::{NodeId, NodeName};
 use leasehold_wire::v1;
 use serde::{Deserialize, Serialize};
 
 use super::files::replace_file;
 use super::profile::user_folder;
 
-static NAMES: OnceLock<NodeNames> = OnceLock::new();
-
-fn names() -> &'static NodeNames {
-    static NONE: LazyLock<NodeNames> = LazyLock::new(NodeNames::default);
-    NAMES.get().unwrap_or(&NONE)
-}
-
-/// Replaces the ids of nodes in a sentence by their names.
-pub(super) fn with_names(text: &str) -> String {
-    names().in_text(text)
-}
+static NAMES: OnceLock<BTreeMap<u64, String>> = OnceLock::new();
 
 /// The node's name, or else its id.
 pub(super) fn node_name(id: u64) -> String {
-    names().of(id)
+    NAMES.get().and_then(|names| names.get(&id)).cloned().unwrap_or_else(|| id.to_string())
 }
 
 pub(super) fn node_names(ids: &[u64]) -> String {
@@ -79,7 +70,9 @@ impl LearnedAddresses {
 /// `members` is empty if the node is in no cluster, or can't list them.
 pub(super) fn learn(members: &[v1::Member], addresses: &LearnedAddresses) {
     NAMES.get_or_init(|| {
-        members.iter().map(|member| (member.node_id, member.name.clone())).collect()
+        let named =
+            members.iter().filter(|it| it.name != NodeName::from(NodeId(it.node_id)).as_str());
+        named.map(|member| (member.node_id, member.name.clone())).collect()
     });
     if !members.is_empty() {
         addresses.update(members);

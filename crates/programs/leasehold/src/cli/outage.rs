@@ -3,7 +3,8 @@
 //! until an operator acknowledges it.
 
 use clap::{Args, Subcommand};
-use leasehold_display::{format_list, format_seconds, format_timestamp, new_table, render_table};
+use leasehold_display::Column::{Number, Text};
+use leasehold_display::{format_list, format_rows, format_seconds, format_timestamp};
 use leasehold_wire::v1;
 use serde::Serialize;
 
@@ -114,17 +115,24 @@ impl OutageListOutput {
         if self.outages.is_empty() {
             return "no past outage is recorded\n".to_owned();
         }
-        let headers = ["OUTAGE", "FROM", "UNTIL", "DURATION", "ACKNOWLEDGED"];
-        let mut table = new_table(&headers, &["OUTAGE", "DURATION"]);
-        table.add_rows(self.outages.iter().map(|outage| {
+        let rows = self.outages.iter().map(|outage| {
             [
-                outage.number.to_string(),
-                outage.from.clone().unwrap_or_default(),
-                outage.until.clone().unwrap_or_default(),
-                format_seconds(outage.duration_s),
-                if outage.acknowledged { "yes" } else { "no" }.to_owned(),
+                outage.number.into(),
+                outage.from.as_ref().into(),
+                outage.until.as_ref().into(),
+                format_seconds(outage.duration_s).into(),
+                if outage.acknowledged { "yes" } else { "no" }.into(),
             ]
-        }));
-        render_table(&table)
+        });
+        format_rows(
+            &[
+                Number("Outage"),
+                Text("From"),
+                Text("Until"),
+                Number("Duration"),
+                Text("Acknowledged"),
+            ],
+            rows,
+        )
     }
 }

@@ -1,6 +1,6 @@
 //! The output of `--dry-run`. The node computes the preview, and the dashboard shows the same one.
 
-use leasehold_display::{new_table, render_table};
+use leasehold_display::{describe_omitted_rows, format_table, preview_tables};
 use leasehold_wire::v1;
 use leasehold_wire::v1::preview_change_request::Change;
 use serde::Serialize;
@@ -21,6 +21,8 @@ pub(super) struct PreviewOutput {
     omitted: u64,
     #[serde(skip)]
     was_so: bool,
+    #[serde(skip)]
+    text: String,
 }
 
 /// The units of a feature that a site may grant.
@@ -105,6 +107,11 @@ pub(super) fn print(
 
 impl From<v1::Preview> for PreviewOutput {
     fn from(preview: v1::Preview) -> Self {
+        let verdict = non_empty(preview.verdict.clone()).map(|verdict| verdict + "\n");
+        let tables = preview_tables(&preview).map(|table| format_table(&table));
+        let omitted = describe_omitted_rows(&preview).map(|note| note + "\n");
+        let text =
+            verdict.into_iter().chain(tables).chain(omitted).map(|part| part + "\n").collect();
         let v1::Preview {
             verdict,
             is_harmful: harmful,
@@ -134,6 +141,7 @@ impl From<v1::Preview> for PreviewOutput {
             differences: differences.collect(),
             omitted,
             was_so,
+            text,
         }
     }
 }
@@ -145,27 +153,6 @@ impl PreviewOutput {
 
     /// The verdict and the tables, each followed by an empty line.
     pub(super) fn text(&self) -> String {
-        let mut parts =
-            Vec::from_iter(non_empty(self.verdict.clone()).map(|verdict| verdict + "\n"));
-        if !self.capacities.is_empty() {
-            let headers = ["SITE", "FEATURE", "UNITS NOW", "AFTERWARDS"];
-            let mut table = new_table(&headers, &headers[2..]);
-            for CapacityRow { site, feature, before, after } in &self.capacities {
-                table.add_row([site, feature, &before.to_string(), &after.to_string()]);
-            }
-            parts.push(render_table(&table));
-        }
-        if !self.differences.is_empty() {
-            let mut table = new_table(&["OF", "WHAT", "NOW", "AFTERWARDS"], &[]);
-            for DifferenceRow { subject, property, before, after } in &self.differences {
-                let [before, after] = [before, after].map(|value| value.as_deref().unwrap_or("-"));
-                table.add_row([subject, property, before, after]);
-            }
-            parts.push(render_table(&table));
-        }
-        parts.extend(
-            (self.omitted > 0).then(|| format!("{} more rows are omitted.\n", self.omitted)),
-        );
-        parts.into_iter().map(|part| part + "\n").collect()
+        self.text.clone()
     }
 }

@@ -2,16 +2,16 @@
 //! as versioned JSON for scripts. A [`Failure`] is an error message with its [`Exit`] code.
 
 use std::io::{self, Write};
+use std::mem::replace;
 use std::path::Path;
 use std::process::ExitCode;
+use std::sync::{Mutex, PoisonError};
 
 use anyhow::Context;
 use clap::ValueEnum;
 use leasehold_help::script::{self, SCHEMA_VERSION};
 pub(super) use leasehold_help::script::{Code, Effect};
 use serde::Serialize;
-
-use super::members::with_names;
 
 /// How results are printed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -47,7 +47,7 @@ impl Output {
         text: impl FnOnce(&T) -> String,
     ) -> Result<(), Failure> {
         match self {
-            Output::Table => write_stdout(&with_names(&text(content))),
+            Output::Table => write_stdout(&text(content)),
             Output::Json => write_stdout(&(to_pretty_json(content)? + "\n")),
         }
     }
@@ -83,7 +83,7 @@ impl Output {
         text: impl FnOnce(&T) -> String,
     ) -> Result<(), Failure> {
         match self {
-            Output::Table => write_stdout(&(with_names(&text(content)) + "\n")),
+            Output::Table => write_stdout(&(text(content) + "\n")),
             Output::Json => {
                 let document = JsonEnvelope { schema: SCHEMA_VERSION, content };
                 let line = serde_json::to_string(&document).context("can't be written as JSON")?;
@@ -111,7 +111,22 @@ pub(super) fn write_stdout(text: &str) -> Result<(), Failure> {
 
 /// Writes a message for the user to standard error, so that it does not mix with the result.
 pub(super) fn print_notice(code: Code, message: &str) {
-    script::say(code, &with_names(message));
+    match &mut *HELD_NOTICES.lock().unwrap_or_else(PoisonError::into_inner) {
+        Some(held) => held.push((code, message.to_owned())),
+        None => script::say(code, message),
+    }
+}
+
+static HELD_NOTICES: Mutex<Option<Vec<(Code, String)>>> = Mutex::new(None);
+
+/// Prints the notices of `work` only after its result.
+pub(super) async fn with_notices_last<T>(work: impl Future<Output = T>) -> T {
+    let swap =
+        |held| replace(&mut *HELD_NOTICES.lock().unwrap_or_else(PoisonError::into_inner), held);
+    swap(Some(Vec::new()));
+    let result = work.await;
+    swap(None).into_iter().flatten().for_each(|(code, message)| script::say(code, &message));
+    result
 }
 
 /// Prints what a node has said about the consequences of a change.

@@ -30,7 +30,7 @@ pub(super) struct DrainOptions {
     /// Why, for the event log: at most 200 bytes.
     #[arg(long, value_name = "TEXT")]
     reason: String,
-    /// For how long the site is drained. Without this option: until `site resume`.
+    /// For how long the site is drained. Without this option: until `site resume`. A later end extends a drain.
     #[arg(long = "for", value_name = "TIME", value_parser = timespan::parse)]
     for_ms: Option<u64>,
     /// Waits until no checkout runs at the site.
@@ -79,6 +79,9 @@ pub(super) async fn run(command: SiteCommand, output: Output) -> Result<(), Fail
             let what_if = v1::WhatIfRequest { site: site.clone(), ..v1::WhatIfRequest::default() };
             warn_of_loss(&target, what_if).await;
             let request = v1::DrainSiteRequest { site: site.clone(), for_ms, reason, dry_run };
+            if !dry_run {
+                preview::warn(&target, Change::DrainSite(request.clone())).await;
+            }
             let response = target.call(target.failover().drain_site(request)).await?;
             if dry_run {
                 return preview::print(response.preview, Some(response.changes), output);

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::leaderless::LeaderCheck;
-use super::members::with_names;
+use super::members::node_name;
 use super::node::NodeArgument;
 use super::print::{Code, print_notice, print_risks};
 use super::status::VerdictOutput;
@@ -147,10 +147,9 @@ impl WhatIfOutput {
     pub(super) fn from_response(request: v1::WhatIfRequest, response: v1::WhatIfResponse) -> Self {
         let stopped = match request.node_id {
             0 => format!("site {}", request.site),
-            node => format!("node {node}"),
+            node => format!("node {}", node_name(node)),
         };
-        let mut verdict = VerdictOutput::from(stop_verdict(&stopped, &response));
-        verdict.text = with_names(&verdict.text);
+        let verdict = VerdictOutput::from(stop_verdict(&stopped, &response, node_name));
         let features = response.losses.into_iter().map(|loss| {
             let v1::Loss { feature, running, free, backup, frozen, uncovered, withheld } = loss;
             FeatureLossRow { feature, running, free, backup, frozen, uncovered, withheld }
@@ -230,7 +229,7 @@ impl WhatIfOutput {
         };
         let lost = match (&self.site, self.node) {
             (Some(site), _) => site.clone(),
-            (None, node) => format!("node {}", node.unwrap_or_default()),
+            (None, node) => format!("node {}", node_name(node.unwrap_or_default())),
         };
         format!(
             "{feature}: {running} units are in use at {lost}; elsewhere {free} are free at once{backup}\

@@ -303,6 +303,12 @@ fn referred_features(catalog: &Catalog, site: &SiteName) -> BTreeSet<FeatureId> 
     &(&backed_up - &backed_up_here) | &(&at_home - &features_of(&|spec, _| is_open_here(spec)))
 }
 
+/// The features for which `site` sends a caller to another site before it denies one.
+#[must_use]
+pub fn features_sent_elsewhere(catalog: &Catalog, site: &SiteName) -> BTreeSet<FeatureId> {
+    &referred_features(catalog, site) | &features_with_more_elsewhere(catalog, site)
+}
+
 /// The features of a standby site for which another site can use every pool that is open here, and one more.
 /// So no engine goes in circles.
 fn features_with_more_elsewhere(catalog: &Catalog, site: &SiteName) -> BTreeSet<FeatureId> {

@@ -6,6 +6,7 @@
 
 #![allow(clippy::unwrap_used, clippy::print_stdout)] // Clippy exempts tests, but not their helpers.
 
+mod advice;
 mod alerts;
 mod autonomy;
 mod backups;
@@ -91,6 +92,7 @@ mod vendor_office;
 mod vendor_proof;
 mod vendor_proof_load;
 mod vendor_proxy;
+mod verdicts;
 mod wan;
 mod witness;
 mod wrong_address;

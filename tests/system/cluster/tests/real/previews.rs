@@ -133,10 +133,10 @@ async fn the_fence_of_the_last_node_is_previewed_as_the_end_of_service() {
     let _call =
         wait_until("a grant", TIMEOUT, async || engine.checkout(&[("cpa", 4)]).await.ok()).await;
     for node in [3, 2, 1] {
-        wait_until("only the last fence warns of running calls", TIMEOUT, async || {
+        wait_until("only the last fence denies callers", TIMEOUT, async || {
             let dry_run = ["node", "fence", &node.to_string(), "--dry-run"];
-            let warnings = run_cli(&mut cluster, 1, "admin", &dry_run).await.stderr;
-            (warnings.contains("Running calls would lack 4 of cpa") == (node == 1)).then_some(())
+            let verdict = run_cli(&mut cluster, 1, "admin", &dry_run).await.stdout;
+            (verdict.contains("no node could grant cpa") == (node == 1)).then_some(())
         })
         .await;
         let page = Some(format!("/change?what=fence&of={node}"));
@@ -144,4 +144,38 @@ async fn the_fence_of_the_last_node_is_previewed_as_the_end_of_service() {
             check(&mut cluster, dashboard, &format!("node fence {node}"), page).await.unwrap();
         assert_eq!(preview["harmful"], node == 1, "{preview}");
     }
+}
+
+/// Opens a preview, and returns the fields with which a browser would confirm it.
+fn confirmation(cluster: &Cluster, dashboard: Dashboard, query: &str) -> String {
+    let page = dashboard.open(cluster, &format!("/change?{query}"));
+    let form = page.rsplit_once("<form").unwrap().1;
+    let hidden = form.split("<input type=\"hidden\" name=\"").skip(1).map(|input| {
+        let parts = Vec::from_iter(input.splitn(4, '"'));
+        format!("&{}={}", parts[0], parts[2])
+    });
+    format!("reason=test{}", String::from_iter(hidden))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_preview_confirms_neither_a_new_harm_nor_the_end_of_a_newer_drain() {
+    let (mut cluster, dashboard) = start().await;
+    let cluster = &mut cluster;
+    run(cluster, "site drain site-2 --reason first --for 1h").await.unwrap();
+    let resume = confirmation(cluster, dashboard, "what=resume&of=site-2");
+    let extended = run(cluster, "site drain site-2 --reason colleague --for 4h").await.unwrap();
+    assert_eq!(extended["changed"], true);
+    let page = dashboard.post(cluster, "/change", &resume);
+    assert!(page.contains("another drain or activation") && page.contains("colleague"), "{page}");
+    dashboard.post(cluster, "/change", &confirmation(cluster, dashboard, "what=resume&of=site-2"));
+    assert_eq!(run(cluster, "site resume site-2").await.unwrap()["changed"], false);
+
+    let fence = confirmation(cluster, dashboard, "what=fence&of=1");
+    for node in [2, 3] {
+        run(cluster, &format!("node fence {node}")).await.unwrap();
+    }
+    assert!(dashboard.post(cluster, "/change", &fence).contains("has become harmful"));
+    cluster.draw_units(1, "cpa", 1).await;
+    dashboard.post(cluster, "/change", &confirmation(cluster, dashboard, "what=fence&of=1"));
+    assert_eq!(run(cluster, "node fence 1").await.unwrap()["changed"], false);
 }

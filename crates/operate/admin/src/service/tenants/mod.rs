@@ -6,7 +6,6 @@
 pub(crate) mod snapshot;
 #[cfg(test)]
 pub(crate) mod tests;
-pub(crate) mod warnings;
 
 use std::cmp::Reverse;
 

@@ -61,9 +61,7 @@ fn the_status_warns_of_a_short_reservation_at_once_and_of_a_rollout_when_it_is_l
     let mut ledger = ledger(12);
     let mut warnings_at = |wall_ms| {
         apply(&mut ledger, &Command::Heartbeat { heartbeats: Vec::new(), wall_ms, elapsed_ms: 1 });
-        let mut status = v1::StatusResponse::default();
-        warnings::collect(&ledger).for_each(|warning| warning.add_to(&mut status));
-        status.warnings
+        Vec::from_iter(crate::problems::tenants::collect(&ledger).map(|it| it.message()))
     };
     let early = warnings_at(1_000);
     assert!(early.len() == 1 && early[0].contains("menu has 10 of 12 cpa"), "{early:?}");

@@ -30,7 +30,6 @@ use tonic::codegen::http::{HeaderMap, Request, Response};
 use super::follower::SimulatedFollower;
 use super::tenants::{add_tenants, minute_of_tenants};
 use super::{large_ledger, open_store, record_hours, thread_cpu_time};
-use crate::access::required_role;
 
 const MAX_BYTES: usize = 100 << 10;
 const MAX_CPU_TIME: Duration = Duration::from_millis(100);
@@ -242,7 +241,6 @@ async fn serve_dashboard(node: Arc<SimulatedFollower>) -> (SocketAddr, String) {
     let record_audit = Arc::new(drop);
     let backend = DashboardBackend {
         services,
-        required_role,
         record_audit,
         sessions,
         node_id: 1,

@@ -30,7 +30,7 @@ pub(super) fn sections(context: &PageContext, run: &v1::DiagnosticRun) -> Vec<Se
         return Vec::new();
     }
     let shown = (1..).zip(&causes).take(MAX_CAUSES_SHOWN);
-    let concerns = shown.map(|(number, problems)| concern(context, number, problems));
+    let concerns = shown.map(|(number, problems)| problem_view(context, number, problems));
     let mut blocks = vec![Block::Concerns(concerns.collect())];
     if causes.len() > MAX_CAUSES_SHOWN {
         let text = format!("These are the worst {MAX_CAUSES_SHOWN} of {} causes.", causes.len());
@@ -69,7 +69,7 @@ fn group_by_cause(paths: &[v1::DiagnosticPath]) -> Vec<Vec<Problem<'_>>> {
 }
 
 /// Describes a cause with the texts of its first problem.
-fn concern(context: &PageContext, number: u64, problems: &[Problem<'_>]) -> ConcernView {
+fn problem_view(context: &PageContext, number: u64, problems: &[Problem<'_>]) -> ConcernView {
     let (path, step) = problems[0];
     let overview = &context.overview;
     let has_one_address = problems.iter().all(|(other, _)| other.address == path.address);

@@ -115,7 +115,8 @@ async fn chart_blocks(
     charted.sort();
     let zoom_url = context.query.url_with(&[("range", ""), ("from", ""), ("until", "")]);
     // A tenant's history has no outages, which would be drawn as bands.
-    let events = history.fetch_marked_events(context, &["outage.ended"]).await?;
+    let events =
+        history.fetch_marked_events(context, &[leasehold_display::EventType::OutageEnded]).await?;
     let charts = charted.into_iter().map(|feature| {
         let cap = caps.iter().find(|cap| covers(cap, feature));
         let source = history.chart_source(context, feature);

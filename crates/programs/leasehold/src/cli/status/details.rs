@@ -2,19 +2,23 @@
 
 use std::collections::BTreeSet;
 
-use leasehold_display::{format_duration, lease_state_name, ms_since, new_table, render_table};
+use leasehold_display::Column::{Number, Text};
+use leasehold_display::{Cell, format_duration, format_rows, lease_state_name, ms_since};
 use leasehold_wire::v1;
 
 use super::{ClusterStatus, NodeStatusRow, PoolStatusRow, SiteStatusRow};
 use crate::cli::certificate::CertificateState;
+use crate::cli::members::{node_name, node_names};
 
 pub(in crate::cli) fn text(status: &ClusterStatus) -> String {
-    let ClusterStatus { answering_node: node, software_version: version, .. } = status;
+    let (node, version) = (node_name(status.answering_node), &status.software_version);
     let Some(cluster) = &status.cluster else {
-        return format!("node {node} (version {version}) {}\n", text_without_cluster(status));
+        let state = status.membership_problem.as_deref();
+        let state = state.unwrap_or("this node is a member, and has not got its ledger yet: wait");
+        return format!("node {node} (version {version}): {state}\n");
     };
     let leader = match status.leader {
-        Some(leader) => format!("node {leader}, term {}", status.term),
+        Some(leader) => format!("node {}, term {}", node_name(leader), status.term),
 None if status.callers.isolated.is_some() => "NONE: this node can't reach a majority of the nodes".to_owned(),
         None => "NONE: this node can't reach a majority of the nodes. When the leases have ended, nodes grant and \
                  renew no licenses until there is a leader, except under an autonomy"
@@ -47,7 +51,7 @@ None if status.callers.isolated.is_some() => "NONE: this node can't reach a majo
          {certificate}{engines}{backup}{level}answer of    node {node} (version {version}), applied index {}\n\
          figures      {}\n\
          {}\n{}\n{}\n{}",
-        status.callers.text,
+        status.callers.text(),
         status.applied_index,
         figures_text(status),
         status
@@ -61,39 +65,6 @@ None if status.callers.isolated.is_some() => "NONE: this node can't reach a majo
     )
 }
 
-/// Returns the state of a node that is in no cluster, and what to do.
-fn text_without_cluster(status: &ClusterStatus) -> String {
-    if let Some(cluster) = &status.counted_by_cluster {
-        let node = status.answering_node;
-        return format!(
-            "has an empty data directory, but cluster {cluster} counts it as a member. If its data \
-             still exists, start the node with that data. Otherwise run `leasehold node remove \
-             {node}` at another node, and let this machine join under a new id"
-        );
-    }
-    if let Some(reason) = &status.waiting_for {
-        return format!("is in no cluster yet, and waits: {reason}");
-    }
-    let cluster = status.membership_cluster.as_deref().unwrap_or("-");
-    match status.membership_state {
-        "founding" => format!(
-            "was interrupted when it founded cluster {cluster}: run `leasehold cluster init` again"
-        ),
-        "joining" => format!(
-            "has asked to join cluster {cluster} and has no answer yet: run \
-             `leasehold cluster join` again, or wait"
-        ),
-        "member" => {
-            format!("is a member of cluster {cluster} and has not got its ledger yet: wait")
-        }
-        _ => {
-            "belongs to no cluster yet: found one with `leasehold cluster init`, or join one with \
-              `leasehold cluster join`. If all nodes of a cluster are lost, see `leasehold backup restore` instead"
-                .to_owned()
-        }
-    }
-}
-
 /// Returns which nodes have reported their figures, such as units in use, and how old the figures
 /// are. These figures are not replicated by Raft: each node reports its own to the leader.
 fn figures_text(status: &ClusterStatus) -> String {
@@ -104,37 +75,34 @@ fn figures_text(status: &ClusterStatus) -> String {
         "all nodes that may grant licenses".to_owned()
     } else {
         let reporting = status.nodes.iter().filter(|node| node.checkouts.is_some());
-        let reporting: Vec<String> = reporting.map(|node| node.id.to_string()).collect();
+        let reporting: Vec<String> = reporting.map(|node| node_name(node.id)).collect();
         format!("node {} only; others may use more", reporting.join(", "))
     };
     format!("of {nodes}, at most {age_ms} ms old")
 }
 
 fn sites_table(sites: &[SiteStatusRow]) -> String {
-    let numeric_columns = ["NODES", "LIVE", "UNITS HELD", "CHECKOUTS"];
-    let headers = [&["SITE", "STATE"][..], &numeric_columns].concat();
-    let mut table = new_table(&headers, &numeric_columns);
-    for site in sites {
-        table.add_row([
-            site.name.clone(),
-            displayed_state(site.state, site.answers).to_owned(),
-            site.nodes.to_string(),
-            site.live_nodes.to_string(),
-            site.units_allocated.to_string(),
-            site.checkouts.to_string(),
-        ]);
-    }
-    render_table(&table)
+    let rows = sites.iter().map(|site| {
+        [
+            (&site.name).into(),
+            displayed_state(site.state, site.answers).into(),
+            u64::from(site.nodes).into(),
+            u64::from(site.live_nodes).into(),
+            site.units_allocated.into(),
+            site.checkouts.into(),
+        ]
+    });
+    let numbers = ["Nodes", "Live", "Units held", "Checkouts"].map(Number);
+    format_rows(&[&[Text("Site"), Text("State")][..], &numbers].concat(), rows)
 }
 
 /// The format level, and who keeps it from rising, such as `1, held back by node 3`.
 pub(super) fn level_text(level: Option<u32>, held_back_by: &[u64]) -> Option<String> {
     let level = level?;
-    let nodes: Vec<String> = held_back_by.iter().map(u64::to_string).collect();
-    Some(match &nodes[..] {
+    Some(match held_back_by {
         [] => level.to_string(),
-        [node] => format!("{level}, held back by node {node}"),
-        nodes => format!("{level}, held back by nodes {}", nodes.join(", ")),
+        [node] => format!("{level}, held back by node {}", node_name(*node)),
+        nodes => format!("{level}, held back by nodes {}", node_names(nodes)),
     })
 }
 
@@ -145,45 +113,35 @@ fn displayed_state(state: &'static str, answers: Option<bool>) -> &'static str {
 }
 
 fn nodes_table(nodes: &[NodeStatusRow]) -> String {
-    let headers = [
-        "NODE",
-        "NAME",
-        "SITE",
-        "ROLE",
-        "LEASE",
-        "EPOCH",
-        "HEARTBEAT",
-        "UNITS HELD",
-        "CHECKOUTS",
-        "VERSION",
-        "HIGHEST LEVEL",
+    let columns = [
+        &[Number("Node")][..],
+        &["Name", "Site", "Role", "Lease"].map(Text),
+        &["Epoch", "Heartbeat", "Units held", "Checkouts"].map(Number),
+        &[Text("Version"), Number("Highest level")],
     ];
-    let numeric_columns =
-        ["NODE", "EPOCH", "HEARTBEAT", "UNITS HELD", "CHECKOUTS", "HIGHEST LEVEL"];
-    let mut table = new_table(&headers, &numeric_columns);
-    for node in nodes {
-        let heartbeat = node.last_heartbeat_ms_ago;
-        table.add_row([
-            node.id.to_string(),
-            node.name.clone(),
-            node.site.clone(),
-            role_text(node),
-            match node.isolated_for_ms {
-                None if node.lease == lease_state_name(v1::LeaseState::Alone) => {
-                    format!("{}, unlimited", node.lease)
-                }
-                Some(ms) => format!("{}, for {} more", node.lease, format_duration(ms)),
-                None => displayed_state(node.lease, node.answers).to_owned(),
-            },
-            node.epoch.to_string(),
-            heartbeat.map_or("-".to_owned(), |ms| format!("{ms} ms ago")),
-            node.units_allocated.to_string(),
-            node.checkouts.map_or("-".to_owned(), |count| count.to_string()),
-            node.software_version.clone().unwrap_or_else(|| "-".to_owned()),
-            node.highest_level.map_or("-".to_owned(), |level| level.to_string()),
-        ]);
-    }
-    render_table(&table)
+    let rows = nodes.iter().map(|node| {
+        let lease = match node.isolated_for_ms {
+            None if node.lease == lease_state_name(v1::LeaseState::Alone) => {
+                format!("{}, unlimited", node.lease)
+            }
+            Some(ms) => format!("{}, for {} more", node.lease, format_duration(ms)),
+            None => displayed_state(node.lease, node.answers).to_owned(),
+        };
+        [
+            node.id.into(),
+            (&node.name).into(),
+            (&node.site).into(),
+            role_text(node).into(),
+            lease.into(),
+            node.epoch.into(),
+            node.last_heartbeat_ms_ago.map(|ms| format!("{ms} ms ago")).into(),
+            node.units_allocated.into(),
+            node.checkouts.into(),
+            node.software_version.as_ref().into(),
+            node.highest_level.map(u64::from).into(),
+        ]
+    });
+    format_rows(&columns.concat(), rows)
 }
 
 /// Returns the role of a node. For a learner, the text also says how many log entries it lacks,
@@ -201,46 +159,37 @@ pub(in crate::cli) fn pools_table(pools: &[PoolStatusRow]) -> String {
     if pools.is_empty() {
         return "no pools\n".to_owned();
     }
-    let numeric_columns = [
-        "ENTITLED",
-        "IN USE",
-        "FREE AT NODES",
-        "RESERVE",
-        "FROZEN",
-        "HELD BACK",
-        "WAITING",
-        "DENIED",
-        "OVERRUN",
+    let columns = [
+        &["Set", "Kind", "State", "Feature"].map(Text)[..],
+        &["Entitled", "In use", "Free at nodes", "Reserve", "Frozen", "Held back"].map(Number),
+        &[Number("Waiting"), Number("Denied"), Number("Overrun"), Text("Note")],
     ];
-    let headers = [&["SET", "KIND", "STATE", "FEATURE"][..], &numeric_columns, &["NOTE"]].concat();
-    let mut table = new_table(&headers, &numeric_columns);
     let mut seen_features = BTreeSet::new();
-    for pool in pools {
+    let rows = pools.iter().map(|pool| {
         // `waiting` and `denied` are totals of the feature, not the pool. They are printed only in
         // the feature's first row, so that the column can be added up.
         let is_first = seen_features.insert(&pool.feature);
-        let once_per_feature =
-            |number: u64| if is_first { number.to_string() } else { String::new() };
-        table.add_row([
-            pool.set.clone(),
-            pool.kind.to_owned(),
-            pool.state.to_owned(),
-            pool.feature.clone(),
-            pool.entitled.to_string(),
-            pool.in_use.to_string(),
-            pool.free_at_nodes.to_string(),
-            pool.reserve.to_string(),
-            pool.frozen.to_string(),
-            pool.held_back.to_string(),
+        let once_per_feature = |number: u64| if is_first { number.into() } else { Cell::default() };
+        let note = match (&pool.withheld, pool.free_reserved) {
+            (Some(reason), _) => format!("withheld: {reason}"),
+            (None, units) => units.map_or_default(|units| format!("{units} kept free for tenants")),
+        };
+        [
+            (&pool.set).into(),
+            pool.kind.into(),
+            pool.state.into(),
+            (&pool.feature).into(),
+            pool.entitled.into(),
+            pool.in_use.into(),
+            pool.free_at_nodes.into(),
+            pool.reserve.to_string().into(),
+            pool.frozen.into(),
+            pool.held_back.into(),
             once_per_feature(pool.waiting),
             once_per_feature(pool.denied),
-            format!("{} s", pool.overrun_ms / 1_000),
-            match (&pool.withheld, pool.free_reserved) {
-                (Some(reason), _) => format!("withheld: {reason}"),
-                (None, None) => String::new(),
-                (None, Some(units)) => format!("{units} kept free for tenants"),
-            },
-        ]);
-    }
-    render_table(&table)
+            format!("{} s", pool.overrun_ms / 1_000).into(),
+            note.into(),
+        ]
+    });
+    format_rows(&columns.concat(), rows)
 }

@@ -19,6 +19,7 @@ use leasehold_display::{
     SiteState, UNLIMITED_AUTONOMY_MS, lease_state_name, node_role_name, reason_name, set_kind_name,
     set_state_name,
 };
+use leasehold_health::membership_problem;
 use leasehold_wire::v1;
 use serde::Serialize;
 pub(super) use summary::members_text;
@@ -97,6 +98,9 @@ pub(super) struct ClusterStatus {
     sites: Vec<SiteStatusRow>,
     nodes: Vec<NodeStatusRow>,
     pools: Vec<PoolStatusRow>,
+    /// Why the node is in no cluster, and what to do.
+    #[serde(skip)]
+    membership_problem: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -196,7 +200,7 @@ async fn print_summary(target: &AdminTarget) -> Result<(), Failure> {
     if overview.status.cluster_id.is_empty() {
         return write_stdout(&text(&overview.status.into()));
     }
-    write_stdout(&super::members::with_names(&summary::text(&overview)))?;
+    write_stdout(&summary::text(&overview))?;
     overview.status.leader.map(drop).ok_or_else(|| Failure::silent(Exit::Unreachable))
 }
 
@@ -261,6 +265,7 @@ impl From<v1::StatusResponse> for ClusterStatus {
         });
         let open_nodes = open.map(|node| node.node_id).collect();
         Self {
+            membership_problem: membership_problem(&status).map(|problem| problem.message()),
             level_held_back_by: nodes_holding_level_back(&status),
             format_level: Some(status.format_level).filter(|level| *level > 0),
             cluster: hex_if_present(&status.cluster_id),

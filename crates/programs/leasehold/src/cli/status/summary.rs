@@ -1,15 +1,15 @@
 //! What `leasehold status` shows: whether callers are served, what needs the operator,
 //! and how many licenses are free. [`leasehold_health`] has the answers.
 
-use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use leasehold_display::Column::{Number, Text};
 use leasehold_display::{
-    describe_caller_window, format_count, format_list, new_table, node_state_label,
-    render_table_within, to_sentence, wrap,
+    describe_caller_window, format_count, format_list, format_rows_within, node_state, to_sentence,
+    wrap,
 };
 use leasehold_health::{
-    ClusterOverview, Concern, FeatureAvailability, Grade, NextStep, outage_concerns,
+    ClusterOverview, FeatureAvailability, Grade, Kind, NextStep, Problem, outage_problems,
 };
 use leasehold_wire::v1::{self, CallerCondition};
 
@@ -87,25 +87,28 @@ fn verdict_text(overview: &ClusterOverview) -> String {
 
 fn incidents_text(overview: &ClusterOverview) -> String {
     let incidents = overview.incidents();
-    let outages = outage_concerns(overview);
+    let outages = outage_problems(overview);
     if incidents.is_empty() && outages.is_empty() {
         return "Nothing needs you.\n".to_owned();
     }
     let mut text = "Needs you:\n".to_owned();
     for incident in incidents.iter().take(MAX_INCIDENTS) {
-        text += &incident_text(&incident.cause, &incident.details);
+        text += &incident_text(overview, &incident.cause, &incident.details);
     }
     if incidents.len() > MAX_INCIDENTS {
         text += &indented(&format!("There are {} more.", incidents.len() - MAX_INCIDENTS));
     }
-    outages.iter().fold(text, |text, outage| text + &incident_text(outage, &[]))
+    outages.iter().fold(text, |text, outage| text + &incident_text(overview, outage, &[]))
 }
 
-fn incident_text(cause: &Concern, details: &[Concern]) -> String {
-    let mut text = labeled(cause.grade, &cause.what) + &indented(&cause.advice);
-    for Concern { what, advice, .. } in details {
+fn incident_text(overview: &ClusterOverview, cause: &Problem, details: &[Problem]) -> String {
+    let since = cause.since_unix_ms.filter(|_| cause.kind != Kind::PastOutage);
+    let since =
+        since.map_or_default(|unix_ms| format!(" Since {}.", overview.format_time(unix_ms)));
+    let mut text = labeled(cause.grade, &(cause.cause() + &since)) + &indented(&cause.advice());
+    for detail in details {
         let (first, rest) = (format!("{INDENT}- "), format!("{INDENT}  "));
-        text += &wrap(&format!("{what} {advice}"), WIDTH, &first, &rest);
+        text += &wrap(&format!("{} {}", detail.cause(), detail.advice()), WIDTH, &first, &rest);
     }
     for command in commands(cause) {
         text += &format!("{INDENT}$ {command}\n");
@@ -113,9 +116,9 @@ fn incident_text(cause: &Concern, details: &[Concern]) -> String {
     text
 }
 
-pub(super) fn commands(concern: &Concern) -> Vec<String> {
+pub(super) fn commands(problem: &Problem) -> Vec<String> {
     // An operator should look at the holders before a backup set is activated.
-    let mut steps = Vec::from_iter(&concern.steps);
+    let mut steps = Vec::from_iter(&problem.steps);
     steps.sort_by_key(|step| matches!(step, NextStep::ActivateSet(_)));
     steps
         .into_iter()
@@ -159,17 +162,16 @@ fn features_text(overview: &ClusterOverview) -> String {
         return String::new();
     }
     let mut features = Vec::from_iter(&overview.features);
-    features.sort_by_key(|(_, units)| Reverse(units.utilization_per_mille()));
+    features.sort_by_key(|(_, units)| units.scarcity());
     let omitted = features.split_off(features.len().min(MAX_FEATURES)).len();
     features.sort_by_key(|(name, _)| *name);
-    let headers = ["FEATURE", "ENTITLED", "IN USE", "FREE", "NOTE"];
-    let mut table = new_table(&headers, &headers[1..4]);
-    for (name, units) in features {
-        let [entitled, in_use, free] =
-            [units.entitled, units.in_use, units.free].map(|it| it.to_string());
-        table.add_row([name.clone(), entitled, in_use, free, feature_note(units)]);
-    }
-    let mut text = render_table_within(table, WIDTH);
+    let rows = features.into_iter().map(|(name, units)| {
+        let FeatureAvailability { entitled, in_use, free, .. } = *units;
+        [name.into(), entitled.into(), in_use.into(), free.into(), feature_note(units).into()]
+    });
+    let columns =
+        [Text("Feature"), Number("Entitled"), Number("In use"), Number("Free"), Text("Note")];
+    let mut text = format_rows_within(WIDTH, &columns, rows);
     if omitted > 0 {
         text += &format!(
             "Omitted, with a larger share free: {}.\n",
@@ -187,10 +189,14 @@ fn features_text(overview: &ClusterOverview) -> String {
 
 /// Explains why the columns of a row don't add up, and what else there is.
 fn feature_note(units: &FeatureAvailability) -> String {
+    if units.has_ended {
+        return "the contract has ended".to_owned();
+    }
     let notes = [
         (units.frozen.saturating_add(units.held_back), "frozen after a failover"),
         (units.free_reserved.min(units.free), "of the free are reserved"),
         (units.waiting, "waited for"),
+        (units.from_burst_sets, "are billed by use"),
         (units.on_standby, "more in backup sets"),
         (units.from_backup_sets, "are from backup sets"),
     ];
@@ -207,24 +213,18 @@ fn nodes_text(overview: &ClusterOverview) -> String {
     nodes.sort_by_key(|node| node.lease() == v1::LeaseState::Live);
     let omitted = nodes.split_off(nodes.len().min(MAX_NODES)).len();
     nodes.sort_by_key(|node| (&node.site, &node.name));
-    let mut table = new_table(&["ID", "NODE", "SITE", "STATE", "CALLS"], &["ID", "CALLS"]);
-    for node in nodes {
+    let rows = nodes.into_iter().map(|node| {
         let leader = if overview.status.leader == Some(node.node_id) { ", leader" } else { "" };
         let witness = if node.is_witness { ", witness" } else { "" };
         let state =
-            format!("{}{leader}{witness}", node_state_label(node, overview.leaderless.as_ref()));
-        let calls = overview.running_calls(node).map_or("-".to_owned(), |calls| calls.to_string());
-        table.add_row([
-            node.node_id.to_string(),
-            node.name.clone(),
-            node.site.clone(),
-            state,
-            calls,
-        ]);
-    }
+            format!("{}{leader}{witness}", node_state(node, overview.leaderless.as_ref()).1);
+        let calls = overview.running_calls(node).into();
+        [node.node_id.into(), (&node.name).into(), (&node.site).into(), state.into(), calls]
+    });
+    let columns = [Number("Id"), Text("Node"), Text("Site"), Text("State"), Number("Calls")];
     let more =
         format!("Omitted: {}. See `leasehold node list`.\n", format_count(omitted as u64, "node"));
-    render_table_within(table, WIDTH) + if omitted > 0 { &more } else { "" }
+    format_rows_within(WIDTH, &columns, rows) + if omitted > 0 { &more } else { "" }
 }
 
 /// What `leasehold node list` shows.
@@ -232,22 +232,24 @@ pub(in crate::cli) fn members_text(
     status: &v1::StatusResponse,
     leaderless: Option<&v1::Leaderless>,
 ) -> String {
-    let mut table = new_table(&["ID", "NODE", "SITE", "STATE", "ROLE", "VERSION"], &["ID"]);
-    let mut nodes = Vec::from_iter(&status.nodes);
+    let mut nodes =
+        Vec::from_iter(status.nodes.iter().filter(|it| it.lease() != v1::LeaseState::Removed));
     nodes.sort_by_key(|node| (&node.site, &node.name));
-    for node in nodes {
-        table.add_row([
-            node.node_id.to_string(),
-            node.name.clone(),
-            node.site.clone(),
-            node_state_label(node, leaderless).to_owned(),
-            role_text(&node.clone().into()),
-            node.software_version.clone(),
-        ]);
-    }
+    let rows = nodes.into_iter().map(|node| {
+        [
+            node.node_id.into(),
+            (&node.name).into(),
+            (&node.site).into(),
+            node_state(node, leaderless).1.into(),
+            role_text(&node.clone().into()).into(),
+            (&node.software_version).into(),
+        ]
+    });
+    let columns =
+        [Number("Id"), Text("Node"), Text("Site"), Text("State"), Text("Role"), Text("Version")];
     let level = Some(status.format_level).filter(|level| *level > 0);
     let level = level_text(level, &nodes_holding_level_back(status));
-    render_table_within(table, WIDTH)
+    format_rows_within(WIDTH, &columns, rows)
         + &level.map(|level| format!("\nformat level {level}\n")).unwrap_or_default()
         + &unlisted_text(status)
 }

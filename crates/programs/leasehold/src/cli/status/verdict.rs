@@ -3,13 +3,13 @@
 
 use std::process::ExitCode;
 
-use leasehold_health::{ClusterOverview, Concern, Grade, Verdict, outage_concerns};
+use leasehold_display::format_timestamp;
+use leasehold_health::{ClusterOverview, Grade, Problem, Verdict, outage_problems};
 use serde::Serialize;
 
 use super::{ClusterStatus, StatusOptions, summary};
-use crate::cli::members::with_names;
-use crate::cli::print::write_stdout;
-use crate::cli::{Failure, Output};
+use crate::cli::print::{with_notices_last, write_stdout};
+use crate::cli::{Exit, Failure, Output};
 
 /// The exit code of a plugin that can't tell.
 pub(in crate::cli) const UNKNOWN_EXIT: u8 = 3;
@@ -23,21 +23,23 @@ pub(in crate::cli) struct VerdictOutput {
 }
 
 #[derive(Debug, Serialize)]
-struct ConcernOutput {
+struct ProblemOutput {
     code: String,
     severity: &'static str,
     text: String,
     advice: String,
+    /// When it began. `null` if the cluster does not know that.
+    since: Option<String>,
     commands: Vec<String>,
-    /// Further concerns with the same cause.
-    details: Vec<ConcernOutput>,
+    /// Further problems with the same cause.
+    details: Vec<ProblemOutput>,
 }
 
 #[derive(Debug, Serialize)]
 pub(super) struct JudgedStatus<Status = ClusterStatus> {
     verdict: VerdictOutput,
     /// The worst first.
-    needs_you: Vec<ConcernOutput>,
+    needs_you: Vec<ProblemOutput>,
     #[serde(flatten)]
     pub(super) status: Status,
     #[serde(skip)]
@@ -64,14 +66,15 @@ impl VerdictOutput {
     }
 }
 
-impl ConcernOutput {
-    fn new(concern: &Concern, details: &[Concern]) -> Self {
+impl ProblemOutput {
+    fn new(problem: &Problem, details: &[Problem]) -> Self {
         Self {
-            code: concern.code.clone(),
-            severity: severity(concern.grade),
-            text: with_names(&concern.what),
-            advice: concern.advice.clone(),
-            commands: summary::commands(concern),
+            code: problem.code(),
+            severity: severity(problem.grade),
+            text: problem.cause(),
+            advice: problem.advice(),
+            since: problem.since_unix_ms.and_then(format_timestamp),
+            commands: summary::commands(problem),
             details: details.iter().map(|detail| Self::new(detail, &[])).collect(),
         }
     }
@@ -82,41 +85,50 @@ impl<Status> JudgedStatus<Status> {
         let verdict = VerdictOutput::from(overview.verdict());
         let incidents =
             overview.incidents().into_iter().map(|incident| (incident.cause, incident.details));
-        let outages = outage_concerns(overview).into_iter().map(|outage| (outage, Vec::new()));
-        let concerns = Vec::from_iter(incidents.chain(outages));
-        let worst = concerns.iter().map(|(cause, _)| cause.grade).fold(verdict.grade, Grade::max);
+        let outages = outage_problems(overview).into_iter().map(|outage| (outage, Vec::new()));
+        let problems = Vec::from_iter(incidents.chain(outages));
+        let worst = problems.iter().map(|(cause, _)| cause.grade).fold(verdict.grade, Grade::max);
         let needs_you =
-            concerns.iter().map(|(cause, details)| ConcernOutput::new(cause, details)).collect();
+            problems.iter().map(|(cause, details)| ProblemOutput::new(cause, details)).collect();
         Self { verdict, needs_you, status, worst }
     }
 }
 
-/// `leasehold status --check`.
+/// `leasehold status --check`. Monitoring systems show the first line, so notices come after it.
 pub(in crate::cli) async fn check(options: &StatusOptions, output: Output) -> ExitCode {
     let checked = async {
         let overview = summary::fetch(&options.connection.target().await?).await?;
         let judged = JudgedStatus::new(&overview, ());
         output.print(&judged, |judged| {
-            let concern =
-                judged.needs_you.first().map_or_default(|concern| format!(" {}", concern.text));
-            // A bar would begin the performance data.
-            let text = format!("{}{concern}", judged.verdict.text).replace('|', "/");
-            format!("LEASEHOLD {}: {text}\n", severity(judged.worst).to_uppercase())
+            let problem =
+                judged.needs_you.first().map_or_default(|problem| format!(" {}", problem.text));
+            plugin_line(severity(judged.worst), &format!("{}{problem}", judged.verdict.text))
         })?;
         Ok::<_, Failure>(judged.worst)
     };
-    ExitCode::from(match checked.await {
-        Ok(Grade::Good) => 0,
-        Ok(Grade::Warn) => 1,
-        Ok(Grade::Bad) => 2,
-        Err(failure) => {
-            // Monitoring systems show only standard output.
-            if output == Output::Table {
-                let _ = write_stdout(&format!("LEASEHOLD UNKNOWN: {failure}\n"));
-            } else {
-                let _ = failure.report();
-            }
-            UNKNOWN_EXIT
+    let exit_code = with_notices_last(async {
+        let failure = match checked.await {
+            Ok(Grade::Good) => return 0,
+            Ok(Grade::Warn) => return 1,
+            Ok(Grade::Bad) => return 2,
+            Err(failure) => failure,
+        };
+        let (exit_code, line) = if failure.exit() == Exit::Unreachable {
+            (2, plugin_line(severity(Grade::Bad), &format!("No node answers: {failure}")))
+        } else {
+            (UNKNOWN_EXIT, plugin_line("unknown", &failure.to_string()))
+        };
+        if output == Output::Table {
+            let _ = write_stdout(&line);
+        } else {
+            let _ = failure.report();
         }
-    })
+        exit_code
+    });
+    exit_code.await.into()
+}
+
+/// A bar in the text would begin the performance data.
+fn plugin_line(state: &str, text: &str) -> String {
+    format!("LEASEHOLD {}: {}\n", state.to_uppercase(), text.replace('|', "/"))
 }

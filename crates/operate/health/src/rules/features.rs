@@ -1,4 +1,4 @@
-//! The concerns about features that have run out of units, or are about to.
+//! The problems about features that have run out of units, or are about to.
 
 use std::cmp::Reverse;
 
@@ -6,14 +6,14 @@ use leasehold_display::{cause_advice, format_list, format_some};
 use leasehold_wire::v1::{self, DenialCause};
 
 use super::callers::failure_subject;
-use crate::{ClusterOverview, Concern, FeatureAvailability, Grade, NextStep, Subject};
+use crate::{ClusterOverview, FeatureAvailability, Grade, Kind, NextStep, Problem, Subject};
 
 /// At or above this utilization, a feature is about to run out.
 const HIGH_UTILIZATION_PER_MILLE: u64 = 900;
 const HELD_BACK_ADVICE: &str = "Units are held back after a restart, or after calls have moved. They \
                                 become free by themselves, usually within a minute.";
 
-pub(super) fn feature_concerns(overview: &ClusterOverview) -> Vec<(Subject, Concern)> {
+pub(super) fn feature_problems(overview: &ClusterOverview) -> Vec<(Subject, Problem)> {
     let features = overview.features.iter();
     let may_run_out = |feature: &FeatureAvailability| {
         feature.utilization_per_mille() >= HIGH_UTILIZATION_PER_MILLE
@@ -25,27 +25,27 @@ pub(super) fn feature_concerns(overview: &ClusterOverview) -> Vec<(Subject, Conc
     scarce_features.sort_by_key(|(_, feature)| {
         Reverse((feature.exhausted_sites.len(), feature.utilization_per_mille()))
     });
-    let concerns = scarce_features.into_iter().map(|(name, availability)| {
-        let concern = feature_concern(overview, name, availability).with_steps([
+    let problems = scarce_features.into_iter().map(|(name, availability)| {
+        let problem = feature_problem(overview, name, availability).with_steps([
             NextStep::SeeHolders { feature: name.clone() },
             NextStep::Explain { feature: name.clone() },
         ]);
-        (Subject::Feature(name.clone()), concern)
+        (Subject::Feature(name.clone()), problem)
     });
-    let frozen = frozen_concern(&frozen).map(|concern| (failure_subject(overview), concern));
-    let ended = ended_concern(overview).map(|concern| (Subject::Vendor, concern));
-    ended.into_iter().chain(frozen).chain(concerns).collect()
+    let frozen = frozen_problem(&frozen).map(|problem| (failure_subject(overview), problem));
+    let ended = ended_problem(overview).map(|problem| (Subject::Vendor, problem));
+    ended.into_iter().chain(frozen).chain(problems).collect()
 }
 
-/// One concern for all features that a failure has made scarce. It says nothing about the size of the purchase.
-fn frozen_concern(features: &[(&String, &FeatureAvailability)]) -> Option<Concern> {
+/// One problem for all features that a failure has made scarce. It says nothing about the size of the purchase.
+fn frozen_problem(features: &[(&String, &FeatureAvailability)]) -> Option<Problem> {
     let is_out = |feature: &FeatureAvailability| {
         feature.is_exhausted() || !feature.exhausted_sites.is_empty()
     };
-    let (code, grade, how_many) = if features.iter().any(|(_, feature)| is_out(feature)) {
-        ("feature_frozen", Grade::Bad, "No unit")
+    let (kind, grade, how_many) = if features.iter().any(|(_, feature)| is_out(feature)) {
+        (Kind::FeatureFrozen, Grade::Bad, "No unit")
     } else {
-        ("feature_nearly_full", Grade::Warn, "Hardly a unit")
+        (Kind::FeatureNearlyFull, Grade::Warn, "Hardly a unit")
     };
     let named = features.iter().filter(|(_, feature)| grade == Grade::Warn || is_out(feature));
     let frozen = named.clone().map(|(_, feature)| feature.frozen).reduce(u64::saturating_add)?;
@@ -53,10 +53,10 @@ fn frozen_concern(features: &[(&String, &FeatureAvailability)]) -> Option<Concer
         "{how_many} of {} is free. Units that are frozen, because a node has failed or stopped: {frozen}.",
         format_some(named.map(|(name, _)| name))
     );
-    Some(Concern::new(code, grade, what, cause_advice(DenialCause::Frozen)))
+    Some(Problem::graded(kind, grade, what, cause_advice(DenialCause::Frozen)))
 }
 
-fn ended_concern(overview: &ClusterOverview) -> Option<Concern> {
+fn ended_problem(overview: &ClusterOverview) -> Option<Problem> {
     let ended =
         overview.features.iter().filter_map(|(name, feature)| match &feature.ended_sites[..] {
             _ if feature.has_ended => Some(name.clone()),
@@ -65,17 +65,21 @@ fn ended_concern(overview: &ClusterOverview) -> Option<Concern> {
         });
     let features = Some(format_some(ended)).filter(|features| !features.is_empty())?;
     let what = format!("Nobody gets {features}: the contract has ended.");
-    let concern =
-        Concern::new("feature_ended", Grade::Bad, what, cause_advice(DenialCause::ContractEnded));
-    Some(concern.with_steps([NextStep::SeeEntitlement]))
+    let problem = Problem::graded(
+        Kind::FeatureEnded,
+        Grade::Bad,
+        what,
+        cause_advice(DenialCause::ContractEnded),
+    );
+    Some(problem.with_steps([NextStep::SeeEntitlement]))
 }
 
-/// The concern about a feature that has run out, or is nearly full.
-fn feature_concern(
+/// The problem about a feature that has run out, or is nearly full.
+fn feature_problem(
     overview: &ClusterOverview,
     name: &str,
     availability: &FeatureAvailability,
-) -> Concern {
+) -> Problem {
     let FeatureAvailability { entitled, in_use, held_back, free, .. } = *availability;
     let exhausted_sites = &availability.exhausted_sites;
     if availability.is_exhausted() || !exhausted_sites.is_empty() {
@@ -98,10 +102,10 @@ fn feature_concern(
             0 => cause_advice(DenialCause::AllInUse),
             _ => HELD_BACK_ADVICE,
         };
-        Concern::new("feature_exhausted", Grade::Bad, what, advice).with_steps(activate)
+        Problem::graded(Kind::FeatureExhausted, Grade::Bad, what, advice).with_steps(activate)
     } else {
         let what = format!("Only {free} of {entitled} units of {name} are free.");
-        Concern::new("feature_nearly_full", Grade::Warn, what, "Compare this with its usual peak.")
+        Problem::new(Kind::FeatureNearlyFull, what, "Compare this with its usual peak.")
     }
 }
 
@@ -130,7 +134,7 @@ mod tests {
             let set = v1::BackupSet { name: "backup".to_owned(), causes, ..Default::default() };
             overview
                 .set_failover(v1::ShowFailoverResponse { sets: vec![set], ..Default::default() });
-            feature_concerns(&overview).pop().map(|(_, concern)| concern.advice)
+            feature_problems(&overview).pop().map(|(_, problem)| problem.advice())
         };
         assert_eq!(advice("east", 0), None);
         assert_eq!(advice("east", 9).as_deref(), Some(HELD_BACK_ADVICE));

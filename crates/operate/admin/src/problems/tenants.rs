@@ -1,38 +1,35 @@
-//! The warnings of `leasehold status` and the dashboard about a policy that does not fully hold.
+//! Problems of a policy that does not fully hold.
 
 use std::collections::BTreeSet;
 
 use leasehold_display::format_list;
+use leasehold_health::{Kind, Problem};
 use leasehold_ledger::Ledger;
 use leasehold_ledger::event::EventKind;
 use leasehold_messages::GrantorReport;
-use leasehold_wire::v1::WarningKind;
 
 use crate::service::policy::did_you_mean;
-use crate::service::warnings::Warning;
 
 /// Healthy nodes confirm a policy within a few heartbeats, which needs no warning.
 const ROLLOUT_HEARTBEATS: u64 = 5;
 const MAX_UNDECLARED: usize = 10;
 
-pub(crate) fn collect(ledger: &Ledger) -> impl Iterator<Item = Warning> {
+pub(crate) fn collect(ledger: &Ledger) -> impl Iterator<Item = Problem> {
     short_reservations(ledger).into_iter().chain(unconfirmed_policy(ledger)).chain(escape(ledger))
 }
 
-fn escape(ledger: &Ledger) -> Option<Warning> {
+fn escape(ledger: &Ledger) -> Option<Problem> {
     let clients = format_list(ledger.policy().unconfined_clients());
-    let text = format!(
-        "the stored policy lets {clients} leave all limits by naming no tenant. Apply it again with \
-         `leasehold policy show | leasehold policy apply -`"
-    );
-    (!clients.is_empty()).then(|| Warning::new(WarningKind::PolicyEscape, text))
+    let cause = format!("the stored policy lets {clients} leave all limits by naming no tenant");
+    let advice = "Apply it again with `leasehold policy show | leasehold policy apply -`";
+    (!clients.is_empty()).then(|| Problem::new(Kind::PolicyEscape, cause, advice))
 }
 
 /// Names the clients whose calls are billed to their default tenant, although they name another.
 pub(crate) fn undeclared_tenants<'a>(
     ledger: &Ledger,
     reports: impl Iterator<Item = &'a GrantorReport>,
-) -> Option<Warning> {
+) -> Option<Problem> {
     let policy = ledger.policy();
     let requests = reports.flat_map(|report| &report.policy.undeclared);
     let requests =
@@ -46,12 +43,10 @@ pub(crate) fn undeclared_tenants<'a>(
             Some(format!("client {} names {named}, which counts for {billed}", kind.client_name))
         })
         .collect();
-    let text = format!(
-        "calls name tenants that the policy lacks: {}. Correct the engines or the policy. `leasehold usage \
-         months --all-tenants` shows this usage apart",
-        Vec::from_iter(texts.iter().map(String::as_str)).join("; ")
-    );
-    (!texts.is_empty()).then(|| Warning::new(WarningKind::UndeclaredTenant, text))
+    let requests = Vec::from_iter(texts).join("; ");
+    let cause = format!("calls name tenants that the policy lacks: {requests}");
+    let advice = "Correct the engines or the policy. `leasehold usage months --all-tenants` shows this usage apart";
+    (!requests.is_empty()).then(|| Problem::new(Kind::UndeclaredTenant, cause, advice))
 }
 
 /// A name that resembles no tenant is left out, because it may be a caller's personal data.
@@ -66,20 +61,18 @@ fn describe_undeclared(ledger: &Ledger, name: &str) -> String {
     }
 }
 
-fn short_reservations(ledger: &Ledger) -> Option<Warning> {
+fn short_reservations(ledger: &Ledger) -> Option<Problem> {
     let short = ledger.reservations().into_iter().filter(|status| status.reserved < status.wanted);
     let list = format_list(short.filter_map(|status| {
         let tenant = ledger.tenant_name(status.tenant)?;
         Some(format!("{tenant} has {} of {} {}", status.reserved, status.wanted, status.feature))
     }));
-    let text = format!(
-        "the license sets have too few units for the reservations: {list}. Check `reserve` and \
-         `reserve_site` in the policy, or buy more units"
-    );
-    (!list.is_empty()).then(|| Warning::new(WarningKind::ReservationShort, text))
+    let cause = format!("the license sets have too few units for the reservations: {list}");
+    let advice = "Check `reserve` and `reserve_site` in the policy, or buy more units";
+    (!list.is_empty()).then(|| Problem::new(Kind::ReservationShort, cause, advice))
 }
 
-fn unconfirmed_policy(ledger: &Ledger) -> Option<Warning> {
+fn unconfirmed_policy(ledger: &Ledger) -> Option<Problem> {
     let nodes = ledger.unconfirmed_nodes();
     let first = *nodes.first()?;
     let rollout_ms = ROLLOUT_HEARTBEATS * ledger.timings()?.heartbeat_ms;
@@ -88,12 +81,13 @@ fn unconfirmed_policy(ledger: &Ledger) -> Option<Warning> {
         return None;
     }
     let (noun, verb) = if nodes.len() == 1 { ("node", "has") } else { ("nodes", "have") };
-    let text = format!(
-        "{noun} {} {verb} not confirmed revision {} of the policy, so the earlier rules may still \
-         apply there. Repair the network, or fence a machine that is off",
-        format_list(&nodes),
+    let cause = format!(
+        "{noun} {} {verb} not confirmed revision {} of the policy, so the earlier rules may still apply there",
+        format_list(nodes.iter().map(|node| ledger.node_name(*node))),
         ledger.policy().revision()
     );
-    let warning = Warning::new(WarningKind::PolicyUnconfirmed, text);
-    Some(if nodes.len() == 1 { warning.about(first) } else { warning })
+    let advice = "Repair the network, or fence a machine that is off";
+    let problem =
+        Problem::new(Kind::PolicyUnconfirmed, cause, advice).since(applied.map(|it| it.wall_ms));
+    Some(if nodes.len() == 1 { problem.at_node(first.0) } else { problem })
 }

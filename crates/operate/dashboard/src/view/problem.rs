@@ -6,6 +6,7 @@ use leasehold_pages::{Button, ConcernView, Tone, build_url};
 
 use crate::changes::OperatorAction;
 use crate::pages::{PageContext, feature_url, node_url};
+use crate::timeline::past_step;
 
 pub(crate) fn tone(grade: Grade) -> Tone {
     match grade {
@@ -16,16 +17,18 @@ pub(crate) fn tone(grade: Grade) -> Tone {
 }
 
 pub(crate) fn incident_card(context: &PageContext, incident: health::Incident) -> IncidentView {
+    let began = |unix_ms| past_step(&context.overview, unix_ms, Tone::Plain, "Began".to_owned());
     IncidentView {
-        details: incident.details.into_iter().map(|detail| concern(context, detail)).collect(),
+        timeline: Vec::from_iter(incident.cause.since_unix_ms.map(began)),
+        details: incident.details.into_iter().map(|it| problem_view(context, it)).collect(),
         omitted_details: incident.omitted_details,
-        ..concern(context, incident.cause).into()
+        cause: problem_view(context, incident.cause),
     }
 }
 
-pub(crate) fn concern(context: &PageContext, concern: health::Concern) -> ConcernView {
-    let buttons = concern.steps.into_iter().map(|step| button(context, step));
-    ConcernView::new(tone(concern.grade), concern.what, concern.advice).with_buttons(buttons)
+pub(crate) fn problem_view(context: &PageContext, problem: health::Problem) -> ConcernView {
+    let view = ConcernView::new(tone(problem.grade), problem.cause(), problem.advice());
+    view.with_buttons(problem.steps.into_iter().map(|step| button(context, step)))
 }
 
 fn button(context: &PageContext, step: NextStep) -> Button {

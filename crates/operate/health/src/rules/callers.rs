@@ -1,35 +1,35 @@
-//! The concerns about what happened to callers: running calls that lost their license, callers who
+//! The problems about what happened to callers: running calls that lost their license, callers who
 //! went without one, and *outages* (times in which no node could grant a license).
 //!
-//! The node judges the callers' condition, so these concerns agree with the alerts.
+//! The node judges the callers' condition, so these problems agree with the alerts.
 
 use std::collections::BTreeSet;
 
 use leasehold_display::{
     SILENT_ENGINES_ADVICE, describe_caller_window, describe_harmed_calls,
     describe_isolation_limits, describe_lockout, describe_outage, describe_present_outage,
-    describe_recent_callers, format_count, format_some, harmed_calls_advice, harmed_calls_cause,
-    to_sentence,
+    describe_recent_callers, format_count, format_rough_duration, format_some, harmed_calls_advice,
+    harmed_calls_cause, harmed_calls_reason, to_sentence,
 };
 use leasehold_wire::v1::{self, CallerCondition, DenialCause, LeaseState};
 
-use crate::{ClusterOverview, Concern, Grade, NextStep, Subject};
+use crate::{ClusterOverview, Grade, Kind, NextStep, Problem, Subject};
 
 /// The limit for causes of lost calls, for causes of denials, and for outages. More would hide the
-/// concerns about nodes, which often explain them.
+/// problems about nodes, which often explain them.
 const MAX_SHOWN: usize = 5;
 
-/// The concerns about the last minutes. The largest current harm comes first.
-pub(crate) fn recent_concerns(overview: &ClusterOverview) -> Vec<(Subject, Concern)> {
+/// The problems about the last minutes. The largest current harm comes first.
+pub(crate) fn recent_problems(overview: &ClusterOverview) -> Vec<(Subject, Problem)> {
     if let Some(service) = &overview.status.isolated_service {
         let what = to_sentence(&describe_isolation_limits(service));
         return vec![(
             Subject::Service,
-            Concern::new("no_leader", overview.leaderless_grade(), what, ""),
+            Problem::graded(Kind::NoLeader, overview.leaderless_grade(), what, ""),
         )];
     }
     let callers = &overview.callers;
-    let mut concerns: Vec<(Subject, Concern)> = Vec::new();
+    let mut problems: Vec<(Subject, Problem)> = Vec::new();
     let grade = match callers.condition() {
         CallerCondition::Failing => Grade::Bad,
         CallerCondition::Served | CallerCondition::Recovered => Grade::Warn,
@@ -38,45 +38,70 @@ pub(crate) fn recent_concerns(overview: &ClusterOverview) -> Vec<(Subject, Conce
             let advice = "The leader collects these counts. If this lasts, check that there is a \
                           leader.";
             let what = to_sentence(&describe_recent_callers(callers));
-            return vec![(
-                Subject::Service,
-                Concern::new("callers_unknown", Grade::Warn, what, advice),
-            )];
+            return vec![(Subject::Service, Problem::new(Kind::CallersUnknown, what, advice))];
         }
     };
+    let pause = pause_problem(overview);
     let harmed = merge_shared_causes(&callers.harmed);
     let is_worst_lost = harmed.first().is_some_and(|worst| worst.has_lost_license);
     for has_lost_license in [is_worst_lost, !is_worst_lost] {
-        let (code, label, step) = if has_lost_license {
-            ("calls_lost", "Lost calls", NextStep::SeeLostCalls)
+        let (kind, label, step) = if has_lost_license {
+            (Kind::CallsLost, "Lost calls", NextStep::SeeLostCalls)
         } else {
-            ("callers_denied", "Denials", NextStep::SeeDenials)
+            (Kind::CallersDenied, "Denials", NextStep::SeeDenials)
         };
         let mut groups = harmed.iter().filter(|group| group.has_lost_license == has_lost_license);
         for group in groups.by_ref().take(MAX_SHOWN) {
             let last_at = overview.format_time(group.last_unix_s.saturating_mul(1_000));
             let what = format!("{} Last counted at {last_at}.", harm_sentence(callers, group));
-            let concern = Concern::new(code, grade, what, harmed_calls_advice(group));
-            concerns.push((harm_subject(overview, group), concern.with_steps([step.clone()])));
+            let mut problem = Problem::graded(kind, grade, what, harmed_calls_advice(group));
+            let is_unexplained = harmed_calls_reason(group)
+                .map_or(group.rejection.is_empty(), |it| it == v1::Reason::ReceiptExpired);
+            if is_unexplained && pause.is_some() {
+                problem.drop_advice();
+            }
+            problems.push((harm_subject(overview, group), problem.with_steps([step.clone()])));
         }
         if groups.next().is_some() {
             let what = format!("{label} have more causes than these {MAX_SHOWN}.");
             // This joins the last group's card, if that is about a feature.
-            let subject = concerns.last().map_or(Subject::Other, |(subject, _)| subject.clone());
-            concerns.push((subject, Concern::new(code, grade, what, "").with_steps([step])));
+            let subject = problems.last().map_or(Subject::Other, |(subject, _)| subject.clone());
+            problems.push((subject, Problem::graded(kind, grade, what, "").with_steps([step])));
         }
     }
     if let Some(for_s) = callers.without_service_for_s {
         let what = to_sentence(&describe_present_outage(for_s));
         let advice = "Check the nodes, drained sites, the contract and the vendor contact.";
-        concerns.push((Subject::Service, Concern::new("no_service", Grade::Bad, what, advice)));
+        let since = overview.unix_ms_before(for_s.saturating_mul(1_000));
+        let problem = Problem::graded(Kind::NoService, Grade::Bad, what, advice).since(since);
+        problems.push((Subject::Service, problem));
     }
-    concerns.extend(expiry_concern(callers).map(|concern| (Subject::Other, concern)));
-    concerns
+    let mut expiry = expiry_problem(callers);
+    if let Some(pause) = pause.filter(|_| !harmed.is_empty() || expiry.is_some()) {
+        expiry.iter_mut().for_each(Problem::drop_advice);
+        problems.push((Subject::Other, pause));
+    }
+    problems.extend(expiry.map(|problem| (Subject::Other, problem)));
+    problems
+}
+
+/// A node that stood still saw no renewals, so its engines are not to blame.
+fn pause_problem(overview: &ClusterOverview) -> Option<Problem> {
+    let node = overview.nodes().filter(|node| node.paused_ms > 0).max_by_key(|it| it.paused_ms)?;
+    let cause = format!(
+        "{}, node {} stood still for {}",
+        describe_caller_window(&overview.callers),
+        node.name,
+        format_rough_duration(node.paused_ms)
+    );
+    let advice = "Check its machine for swapping, snapshots, live migration and processor limits.";
+    Some(
+        Problem::new(Kind::NodePaused, cause, advice).with_steps([NextStep::SeeNode(node.node_id)]),
+    )
 }
 
 /// The nodes can't tell whether the engines of expired checkouts still have callers.
-fn expiry_concern(callers: &v1::CallerStatus) -> Option<Concern> {
+fn expiry_problem(callers: &v1::CallerStatus) -> Option<Problem> {
     let (grade, what) = if callers.engines_silent_for_s.is_some() {
         (Grade::Bad, describe_lockout(callers)?)
     } else if callers.abandoned > callers.lost_license.unwrap_or_default().count {
@@ -86,9 +111,9 @@ fn expiry_concern(callers: &v1::CallerStatus) -> Option<Concern> {
     } else {
         return None;
     };
-    let concern =
-        Concern::new("checkouts_expired", grade, to_sentence(&what), SILENT_ENGINES_ADVICE);
-    Some(concern.with_steps([NextStep::SeeDenials]))
+    let problem =
+        Problem::graded(Kind::CheckoutsExpired, grade, to_sentence(&what), SILENT_ENGINES_ADVICE);
+    Some(problem.with_steps([NextStep::SeeDenials]))
 }
 
 /// A failure or an ended contract denies all features and clients alike, so its callers make one group.
@@ -150,30 +175,31 @@ pub(crate) fn harm_sentence(callers: &v1::CallerStatus, group: &v1::HarmedCalls)
 }
 
 /// The outages that have ended and that no operator has acknowledged, the newest first.
-pub fn outage_concerns(overview: &ClusterOverview) -> Vec<Concern> {
-    let concern = |what: String, up_to| {
+pub fn outage_problems(overview: &ClusterOverview) -> Vec<Problem> {
+    let problem = |what: String, up_to| {
         let advice = "Find the cause in the events. An outage stays here until an operator \
                       acknowledges it.";
-        Concern::new("past_outage", Grade::Warn, what, advice).with_steps([
+        Problem::new(Kind::PastOutage, what, advice).with_steps([
             NextStep::AcknowledgeOutages { up_to },
             NextStep::SeeEvents,
             NextStep::SeeUsage,
         ])
     };
     let mut outages = overview.callers.open_outages.iter();
-    let mut concerns = Vec::new();
+    let mut problems = Vec::new();
     for outage in outages.by_ref().take(MAX_SHOWN) {
         let what = describe_outage(outage.from_unix_s, outage.until_unix_s, |unix_ms| {
             overview.format_time(unix_ms)
         });
-        concerns.push(concern(format!("Outage {}: {what}.", outage.number), outage.number));
+        let problem = problem(format!("Outage {}: {what}.", outage.number), outage.number);
+        problems.push(problem.since(outage.from_unix_s.saturating_mul(1_000)));
     }
     if let Some(newest_omitted) = outages.next() {
         let omitted = overview.callers.open_outage_count.saturating_sub(MAX_SHOWN as u64);
         let what = format!("Also not acknowledged: {}.", format_count(omitted, "earlier outage"));
-        concerns.push(concern(what, newest_omitted.number));
+        problems.push(problem(what, newest_omitted.number));
     }
-    concerns
+    problems
 }
 
 #[cfg(test)]
@@ -206,7 +232,10 @@ mod tests {
             ..Default::default()
         });
         let [incident] = &overview.incidents()[..] else { panic!("{:?}", overview.incidents()) };
-        assert!(incident.cause.what.contains("120 callers went without tts.0, "), "{incident:?}");
+        assert!(
+            incident.cause.cause().contains("120 callers went without tts.0, "),
+            "{incident:?}"
+        );
         assert_eq!(incident.details.len(), 1);
         assert!(!format!("{incident:?}").contains("buy"));
     }
@@ -221,20 +250,36 @@ mod tests {
             ..Default::default()
         };
         let mut overview = ClusterOverview::from_status(v1::StatusResponse::default());
-        assert!(recent_concerns(&overview)[0].1.what.contains("can't tell"));
+        assert!(recent_problems(&overview)[0].1.cause().contains("can't tell"));
         overview.callers = v1::CallerStatus {
             condition: CallerCondition::Failing.into(),
             harmed: [vec![lost; 19], vec![denied]].concat(),
             without_service_for_s: Some(62),
             ..Default::default()
         };
-        let (_, concerns): (Vec<_>, Vec<_>) = recent_concerns(&overview).into_iter().unzip();
-        assert!(concerns.iter().all(|concern| concern.grade == Grade::Bad));
-        assert!(concerns[0].what.contains("2 running calls lost their licenses"));
-        let [more, denied, outage] = &concerns[MAX_SHOWN..] else { panic!("{concerns:?}") };
-        assert!(more.what.contains("more causes"));
-        assert!(denied.what.contains("ivr-2") && denied.what.contains("MAINTENANCE_ENDED"));
-        assert!(denied.advice.contains("renew the software maintenance"));
-        assert!(outage.what.ends_with("for 1m 2s."));
+        let (_, problems): (Vec<_>, Vec<_>) = recent_problems(&overview).into_iter().unzip();
+        assert!(problems.iter().all(|problem| problem.grade == Grade::Bad));
+        assert!(problems[0].cause().contains("2 running calls lost their licenses"));
+        let [more, denied, outage] = &problems[MAX_SHOWN..] else { panic!("{problems:?}") };
+        assert!(more.cause().contains("more causes"));
+        assert!(denied.cause().contains("ivr-2") && denied.cause().contains("MAINTENANCE_ENDED"));
+        assert!(denied.advice().contains("renew the software maintenance"));
+        assert!(outage.cause().ends_with("for 1m 2s."));
+    }
+
+    #[test]
+    fn a_pause_of_a_node_is_not_blamed_on_engines() {
+        let mut overview = crate::rules::tests::overview(&[LeaseState::Live]);
+        let lost = v1::HarmedCalls { has_lost_license: true, count: 2, ..Default::default() };
+        (overview.callers.harmed, overview.callers.abandoned) = (vec![lost], 3);
+        overview.callers.set_condition(CallerCondition::Failing);
+        let mut text = |paused_ms| {
+            overview.status.nodes[0].paused_ms = paused_ms;
+            String::from_iter(recent_problems(&overview).iter().map(|(_, it)| it.message()))
+        };
+        assert!(text(0).contains("engines"));
+        assert!(
+            text(40_000).contains("n1 stood still for 40 s") && !text(40_000).contains("engines")
+        );
     }
 }

@@ -1,14 +1,12 @@
 //! Detects nodes whose wall clock is wrong, from the readings in their reports to the leader.
 //! `leasehold status` shows the result as warnings, and the monitor publishes it for an alert.
 
+use leasehold_health::{Kind, Problem};
 use leasehold_leader::clocks::{ClockReading, WrongClock, find_wrong_clocks};
 use leasehold_ledger::Replica;
 use leasehold_ledger::time::Moment;
 use leasehold_node::actors::time_of_day_ms;
 use leasehold_node::peers::NodeReports;
-use leasehold_wire::v1::WarningKind;
-
-use crate::service::warnings::Warning;
 
 /// Compares the clock readings that the nodes last reported to the leader with the cluster's time
 /// of day. `now` is the time at which this node received the reports.
@@ -27,24 +25,22 @@ pub(crate) fn wrong_clocks(
     )
 }
 
-/// A warning for each clock that is wrong, or may be.
-pub(crate) fn warnings(
-    replica: &Replica,
-    now: Moment,
-    reports: &NodeReports,
-) -> impl Iterator<Item = Warning> {
-    wrong_clocks(replica, now, reports).into_iter().map(|WrongClock { node, ahead_ms, is_certain }| {
-        let skew = describe_skew(ahead_ms / 1_000);
-        let text = if is_certain {
-            format!("the clock of node {node} is {skew} what most others show: set it right")
+/// A problem for each clock that is wrong, or may be.
+pub(super) fn collect(replica: &Replica, now: Moment, reports: &NodeReports) -> Vec<Problem> {
+    let problem = |WrongClock { node, ahead_ms, is_certain }| {
+        let (name, skew) = (replica.ledger.node_name(node), describe_skew(ahead_ms / 1_000));
+        let (state, advice) = if is_certain {
+            (format!("is {skew} what most others show"), "Set it right")
         } else {
-            format!(
-                "the clock of node {node} has jumped, or differs from the other's: it is {skew} what was \
-                 expected. Set it right if it is wrong, because contracts start and end by it"
+            (
+                format!("has jumped, or differs from the other's: it is {skew} what was expected"),
+                "Set it right if it is wrong, because contracts start and end by it",
             )
         };
-        Warning::new(WarningKind::Clock, text).about(node)
-    })
+        Problem::new(Kind::Clock, format!("the clock of node {name} {state}"), advice)
+            .at_node(node.0)
+    };
+    wrong_clocks(replica, now, reports).into_iter().map(problem).collect()
 }
 
 /// By how much a clock is off, in the largest unit that fits, such as `2 hours behind`.

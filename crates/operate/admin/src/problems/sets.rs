@@ -1,52 +1,42 @@
-//! Warnings of settings that silently keep units from callers: names of sites that no node has, autonomies that
+//! Settings that silently keep units from callers: names of sites that no node has, autonomies that
 //! nobody has asked for, and delays of backup sets.
 
 use std::collections::BTreeSet;
 
 use leasehold_display::format_duration;
-use leasehold_ledger::id::{SetName, SiteName};
+use leasehold_health::{Kind, Problem};
+use leasehold_ledger::id::SiteName;
 use leasehold_ledger::{ContractPhase, Ledger, SetRecord};
 use leasehold_types::entitlement::{ANY_SITE, SetKind};
-use leasehold_wire::v1::WarningKind;
 
-use crate::service::warnings::Warning;
-
-pub(super) fn collect(ledger: &Ledger) -> impl Iterator<Item = Warning> {
+pub(super) fn collect(ledger: &Ledger) -> impl Iterator<Item = Problem> {
     let implied = ledger.sets_with_implied_autonomy().map(|set| {
-        let text = format!(
+        let cause = format!(
             "set {set} has an autonomy of 15 minutes that nobody has asked for, so a dead node's calls can't take \
-             their units along. Run `leasehold set place {set} --autonomy 0 --reason TEXT`, or keep it with \
-             `--autonomy 15m`"
+             their units along"
         );
-        (set, text)
+        let advice = format!("Run `leasehold set place {set} --autonomy 0 --reason TEXT`, or keep it with `--autonomy 15m`");
+        Problem::new(Kind::SetNotPlaced, cause, advice).of_set(set)
     });
     let delayed = ledger.sets().iter().filter_map(|(set, _)| {
-        let delay_ms = ledger.placement(set)?.1.activate_after_ms.filter(|ms| *ms > 0)?;
-        let text = format!(
-            "backup set {set} starts only after an outage of {}, and callers may be denied meanwhile. To start it \
-             at once, run `leasehold set place {set} --activate auto --reason TEXT`",
-            format_duration(delay_ms)
-        );
-        Some((set, text))
+        let delay = format_duration(ledger.placement(set)?.1.activate_after_ms.filter(|ms| *ms > 0)?);
+        let cause = format!("backup set {set} starts only after an outage of {delay}, and callers may be denied meanwhile");
+        let advice = format!("To start it at once, run `leasehold set place {set} --activate auto --reason TEXT`");
+        Some(Problem::new(Kind::SetNotPlaced, cause, advice).of_set(set))
     });
-    let of_sets = unknown_sites(ledger).into_iter().chain(implied).chain(delayed);
-    let of_sets =
-        of_sets.map(|(set, text)| Warning::new(WarningKind::SetNotPlaced, text).about_set(set));
     let of_tenants = ledger.policy().tenants().values().filter_map(|tenant| {
         let site = tenant.rules.reserve_site.as_ref().filter(|site| is_unknown(ledger, site))?;
-        let text = format!(
-            "tenant {} has the `reserve_site` {site}, which has no nodes: correct it in the policy",
-            tenant.name
-        );
-        Some(Warning::new(WarningKind::ReservationShort, text))
+        let cause =
+            format!("tenant {} has the `reserve_site` {site}, which has no nodes", tenant.name);
+        Some(Problem::new(Kind::ReservationShort, cause, "Correct it in the policy"))
     });
-    of_sets.chain(of_tenants)
+    unknown_sites(ledger).into_iter().chain(implied).chain(delayed).chain(of_tenants)
 }
 
 /// A set whose home or covered site is a typo serves nobody, or never becomes active.
-pub(super) fn unknown_sites(ledger: &Ledger) -> Vec<(&SetName, String)> {
+pub(crate) fn unknown_sites(ledger: &Ledger) -> Vec<Problem> {
     let known = Vec::from_iter(ledger.member_sites().iter().map(|site| site.as_str())).join(", ");
-    let mut warnings = Vec::new();
+    let mut problems = Vec::new();
     for name in ledger.entitled_sets().iter().map(|set| &set.name) {
         let Some(set) = ledger.sets().get(name).filter(|set| set.contract != ContractPhase::Ended)
         else {
@@ -62,17 +52,19 @@ pub(super) fn unknown_sites(ledger: &Ledger) -> Vec<(&SetName, String)> {
                     ("use it elsewhere", "--serve-at")
                 }
             };
-            let text = format!(
-                "set {name} names site {site}, which has no nodes. The sites with nodes are: {known}. To {purpose}, \
-                 run `leasehold set place {name} {option} SITE --reason TEXT`"
+            let cause = format!(
+                "set {name} names site {site}, which has no nodes. The sites with nodes are: {known}"
             );
-            warnings.push((name, text));
+            let advice = format!(
+                "To {purpose}, run `leasehold set place {name} {option} SITE --reason TEXT`"
+            );
+            problems.push(Problem::new(Kind::SetNotPlaced, cause, advice).of_set(name));
         }
     }
-    warnings
+    problems
 }
 
-pub(super) fn sites_without_nodes<'a>(
+pub(crate) fn sites_without_nodes<'a>(
     ledger: &Ledger,
     set: &'a SetRecord,
 ) -> impl Iterator<Item = &'a SiteName> {
