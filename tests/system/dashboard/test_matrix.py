@@ -17,6 +17,7 @@ def test_a_dead_node_is_one_column_and_one_cause(three_sites, sign_in):
     expect(page.locator("#matrix a.bad")).to_have_text(["connection"] * 2)
     expect(page.locator("#causes li")).to_have_count(1)
     person.sees(f"to {dead.name} at {dead.address('peers')}, step connection", within="#causes")
+    person.sees(f"node {dead.name} ", within="#causes")
     person.screenshot("matrix")
 
     page.locator("#matrix").get_by_role("link", name=" ms").last.click()

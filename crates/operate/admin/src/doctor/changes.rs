@@ -8,9 +8,8 @@
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
 
-use leasehold_wire::v1::{
-    DiagnosticChange, DiagnosticResult, DiagnosticStep, DiagnosticStepKind as Kind,
-};
+use leasehold_display::diagnostic_step_label;
+use leasehold_wire::v1::{DiagnosticChange, DiagnosticFault, DiagnosticResult, DiagnosticStep};
 
 use super::partial_decode::{PathOutline, RunOutline};
 
@@ -102,14 +101,12 @@ fn describe_difference(before: &PathOutline, now: &PathOutline) -> Option<String
             before.address
         ));
     }
-    // `repair` is a step's advice to the operator. The same fault always has the same advice, so a
-    // different text means a different cause. Empty texts are ignored, because the store drops
-    // texts from a large run.
-    let has_other_repair = |(earlier, later): (&DiagnosticStep, &DiagnosticStep)| {
-        earlier.repair != later.repair && !earlier.repair.is_empty() && !later.repair.is_empty()
+    let has_other_fault = |(earlier, later): (&DiagnosticStep, &DiagnosticStep)| {
+        let faults = [earlier.fault(), later.fault()];
+        faults[0] != faults[1] && !faults.contains(&DiagnosticFault::Unspecified)
     };
     let mut problems = before.problems.iter().zip(&now.problems);
-    problems.any(has_other_repair).then(|| format!("{}, for another reason", current_result()))
+    problems.any(has_other_fault).then(|| format!("{}, for another reason", current_result()))
 }
 
 /// Summarizes a path in the given tense, such as `fails at “connection”`.
@@ -121,45 +118,32 @@ fn describe_result(path: &PathOutline, [passes, fails, warns]: [&str; 3]) -> imp
         for (index, step) in path.problems.iter().enumerate() {
             let separator = if index > 0 { ", " } else { "" };
             let verb = if step.result() == DiagnosticResult::Failed { fails } else { warns };
-            write!(formatter, "{separator}{verb} at “{}”", step_name(step.kind()))?;
+            write!(formatter, "{separator}{verb} at “{}”", diagnostic_step_label(step.kind()))?;
         }
         Ok(())
     })
 }
 
-fn step_name(kind: Kind) -> &'static str {
-    match kind {
-        Kind::Unspecified => "an unknown step",
-        Kind::Name => "name",
-        Kind::Connection => "connection",
-        Kind::Proxy => "proxy",
-        Kind::Tls => "TLS",
-        Kind::Answer => "answer",
-        Kind::Clock => "clock",
-        Kind::LargeBodies => "large bodies",
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use leasehold_wire::v1::{DiagnosticPath, DiagnosticRun};
+    use leasehold_wire::v1::DiagnosticFault::{PacketsDropped, PortClosed, Unspecified};
+    use leasehold_wire::v1::{DiagnosticPath, DiagnosticRun, DiagnosticStepKind as Kind};
     use prost::Message;
 
     use super::super::partial_decode::EncodedRun;
     use super::*;
 
-    /// Source node, target node, address and repair. The path fails at "connection" if it has a
-    /// repair.
-    type PathRow = (u64, u64, &'static str, &'static str);
+    /// Source node, target node, address, and the fault with which the path fails at "connection".
+    type PathRow = (u64, u64, &'static str, Option<DiagnosticFault>);
 
     fn run(rows: &[PathRow]) -> DiagnosticRun {
-        let path = |&(from_node, to_node, address, repair): &PathRow| {
-            let failed = !repair.is_empty();
+        let path = |&(from_node, to_node, address, fault): &PathRow| {
+            let failed = fault.is_some();
             let result = if failed { DiagnosticResult::Failed } else { DiagnosticResult::Passed };
             let kind = Kind::Connection.into();
             let result = result.into();
-            let repair = repair.into();
-            let steps = vec![DiagnosticStep { kind, result, repair, ..DiagnosticStep::default() }];
+            let fault = fault.unwrap_or_default().into();
+            let steps = vec![DiagnosticStep { kind, result, fault, ..DiagnosticStep::default() }];
             let address = address.into();
             DiagnosticPath { from_node, to_node, address, result, steps, round_trip_us: 0 }
         };
@@ -183,22 +167,27 @@ mod tests {
 
     #[test]
     fn each_kind_of_change_has_its_text() {
-        let good = (1, 2, "b:1", "");
-        let bad = (1, 2, "b:1", "open it");
-        let rows: [(&[PathRow], &[PathRow], &[&str]); 8] = [
+        let good = (1, 2, "b:1", None);
+        let bad = (1, 2, "b:1", Some(PacketsDropped));
+        let rows: [(&[PathRow], &[PathRow], &[&str]); 9] = [
+            (&[(1, 2, "b:1", Some(Unspecified))], &[bad], &[]),
             (&[bad], &[bad], &[]),
             (&[good], &[bad], &["fails at “connection”, and passed before"]),
             (&[bad], &[good], &["passes, and failed at “connection” before"]),
-            (&[bad], &[(1, 2, "b:1", "start it")], &["fails at “connection”, for another reason"]),
-            (&[good], &[(1, 2, "c:1", "")], &["passes, and had the address b:1 before"]),
             (
-                &[(1, 0, "http://a", "")],
-                &[(1, 0, "http://b", "")],
+                &[bad],
+                &[(1, 2, "b:1", Some(PortClosed))],
+                &["fails at “connection”, for another reason"],
+            ),
+            (&[good], &[(1, 2, "c:1", None)], &["passes, and had the address b:1 before"]),
+            (
+                &[(1, 0, "http://a", None)],
+                &[(1, 0, "http://b", None)],
                 &["is gone", "is new, and passes"],
             ),
-            (&[(1, 3, "c:1", ""), good], &[good], &["is gone"]),
+            (&[(1, 3, "c:1", None), good], &[good], &["is gone"]),
             // Node 2 has checked its paths in only one of the runs.
-            (&[good, (2, 1, "a:1", "open it")], &[good], &[]),
+            (&[good, (2, 1, "a:1", Some(PacketsDropped))], &[good], &[]),
         ];
         for (before, now, expected) in rows {
             let encoded = [before, now].map(|rows| run(rows).encode_to_vec());

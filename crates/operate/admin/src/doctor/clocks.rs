@@ -7,7 +7,7 @@
 
 use std::cmp::Ordering;
 
-use leasehold_wire::v1::DiagnosticStepKind as Kind;
+use leasehold_wire::v1::{DiagnosticFault as Fault, DiagnosticStepKind as Kind};
 
 use super::path_recorder::{PathRecorder, PathTarget, StepFinding};
 
@@ -40,24 +40,23 @@ pub(super) fn check_skew(recorders: &mut [PathRecorder]) {
     };
     for recorder in recorders {
         let Some(ahead_ms) = recorder.clock_skew_ms else { continue };
-        let local = PathTarget::Node(recorder.from);
-        let remote = recorder.to;
+        let local = &PathTarget::Node(recorder.from.clone());
+        let remote = &recorder.to.clone();
         recorder.restart_step_timer();
         if ahead_ms.unsigned_abs() < WARN_SKEW_MS {
             recorder.pass(Kind::Clock, "the clocks agree");
             continue;
         }
-        let finding = match (count_agreeing(0).cmp(&count_agreeing(ahead_ms)), remote) {
+        let (seen, repair) = match (count_agreeing(0).cmp(&count_agreeing(ahead_ms)), remote) {
             // More clocks agree with the remote one, so the local clock is wrong.
-            (Ordering::Less, _) => StepFinding::new(
-                describe_skew(local, ahead_ms.saturating_neg(), remote),
-                clock_repair(local),
-            ),
+            (Ordering::Less, _) => {
+                (describe_skew(local, ahead_ms.saturating_neg(), remote), clock_repair(local))
+            }
             (Ordering::Greater, PathTarget::Node(_)) => {
-                StepFinding::new(describe_skew(remote, ahead_ms, local), clock_repair(remote))
+                (describe_skew(remote, ahead_ms, local), clock_repair(remote))
             }
             // A tie: either clock may be wrong.
-            (Ordering::Equal, PathTarget::Node(_)) => StepFinding::new(
+            (Ordering::Equal, PathTarget::Node(_)) => (
                 describe_skew(remote, ahead_ms, local),
                 format!(
                     "Compare the clocks of {local} and {remote} with a time server, and turn on NTP on both."
@@ -65,13 +64,14 @@ pub(super) fn check_skew(recorders: &mut [PathRecorder]) {
             ),
             // The vendor is not blamed even if it is outvoted, because all nodes of a site may
             // follow the same wrong time server.
-            (Ordering::Equal | Ordering::Greater, PathTarget::Vendor) => StepFinding::new(
+            (Ordering::Equal | Ordering::Greater, PathTarget::Vendor) => (
                 describe_skew(remote, ahead_ms, local),
                 format!(
                     "Check the clock and the time server of {local}. If they are right, tell the vendor."
                 ),
             ),
         };
+        let finding = StepFinding::new(Fault::ClockSkew, seen, repair);
         if ahead_ms.unsigned_abs() < FAIL_SKEW_MS {
             recorder.warn(Kind::Clock, &finding);
         } else {
@@ -80,14 +80,14 @@ pub(super) fn check_skew(recorders: &mut [PathRecorder]) {
     }
 }
 
-fn clock_repair(node: PathTarget) -> String {
+fn clock_repair(node: &PathTarget) -> String {
     format!(
         "Set the clock of {node}, and turn on NTP there: `timedatectl set-ntp true`. In the \
          firewall, allow UDP from {node} to its time servers, port 123."
     )
 }
 
-fn describe_skew(subject: PathTarget, ahead_ms: i64, other: PathTarget) -> String {
+fn describe_skew(subject: &PathTarget, ahead_ms: i64, other: &PathTarget) -> String {
     const UNITS: [(u64, &str); 3] =
         [(86_400_000, "days"), (3_600_000, "hours"), (60_000, "minutes")];
     let skew_ms = ahead_ms.unsigned_abs();
@@ -104,6 +104,7 @@ mod tests {
     use leasehold_wire::v1::DiagnosticResult::{self, Failed, Passed, Warned};
     use tokio::time::Instant;
 
+    use super::super::path_recorder::NamedNode;
     use super::*;
 
     #[test]
@@ -120,25 +121,26 @@ mod tests {
             (
                 &[10_000, 0],
                 Warned,
-                "node 2 is 10 seconds ahead of that of node 1 Set the clock of node 2",
+                "node n2 is 10 seconds ahead of that of node n1 Set the clock of node n2",
             ),
             (
                 &[-299_900, 0],
                 Failed,
-                "node 2 is 5 minutes behind that of node 1 Set the clock of node 2",
+                "node n2 is 5 minutes behind that of node n1 Set the clock of node n2",
             ),
             (
                 &[-300_000, -300_100],
                 Failed,
-                "node 1 is 5 minutes ahead of that of node 2 Set the clock of node 1",
+                "node n1 is 5 minutes ahead of that of node n2 Set the clock of node n1",
             ),
-            (&[300_000], Failed, "Compare the clocks of node 1 and node 2"),
+            (&[300_000], Failed, "Compare the clocks of node n1 and node n2"),
             (&[i64::MIN], Failed, "days behind"),
         ];
         for (skews_ms, result, expected) in rows {
             let recorder = |(node, ahead_ms): (u64, &i64)| {
-                let to = PathTarget::Node(NodeId(node));
-                let mut recorder = PathRecorder::new(NodeId(1), to, String::new(), Instant::now());
+                let named = |id| NamedNode { id: NodeId(id), name: format!("n{id}") };
+                let to = PathTarget::Node(named(node));
+                let mut recorder = PathRecorder::new(named(1), to, String::new(), Instant::now());
                 recorder.clock_skew_ms = Some(*ahead_ms);
                 recorder
             };

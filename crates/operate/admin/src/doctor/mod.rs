@@ -108,7 +108,7 @@ impl DoctorSettings {
 impl Doctor {
     pub fn new(context: NodeContext, settings: DoctorSettings) -> Self {
         let DoctorSettings { connector, cloud, directory } = settings;
-        let store = DiagnosticRunStore::new(context.node, directory);
+        let store = DiagnosticRunStore::new(directory);
         context.observations.dependencies.add(Dependency::Diagnostics, &store.health);
         Self(Arc::new(DoctorInner {
             store: Arc::new(Mutex::new(store)),
@@ -155,7 +155,8 @@ impl Doctor {
         &self,
         request: v1::ShowDiagnosticsRequest,
     ) -> Result<v1::ShowDiagnosticsResponse, Status> {
-        self.with_store(move |store| store.show(request)).await?
+        let name = self.context().consensus.node_name(self.context().node);
+        self.with_store(move |store| store.show(request, &name)).await?
     }
 
     /// Checks the paths from this node.

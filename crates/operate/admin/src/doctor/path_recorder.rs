@@ -10,8 +10,10 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use leasehold_ledger::id::NodeId;
+use leasehold_node::actors::node_context::NodeContext;
 use leasehold_wire::v1::{
-    DiagnosticPath, DiagnosticResult, DiagnosticStep, DiagnosticStepKind as Kind,
+    DiagnosticFault as Fault, DiagnosticPath, DiagnosticResult, DiagnosticStep,
+    DiagnosticStepKind as Kind,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -31,20 +33,27 @@ pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest text of a step, in characters. Texts quote untrusted input from the network.
 const MAX_TEXT_CHARS: usize = 600;
 
+/// A node, which texts show by its name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct NamedNode {
+    pub(super) id: NodeId,
+    pub(super) name: String,
+}
+
 /// The far end of a path.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum PathTarget {
-    Node(NodeId),
+    Node(NamedNode),
     Vendor,
 }
 
 /// What is wrong at a step, and what repairs it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct StepFinding {
+    pub(super) fault: Fault,
     /// What the check observed.
     pub(super) seen: String,
-    /// What the operator should do. The same fault must always give the same text, because a later
-    /// check compares these texts to see whether the cause has changed.
+    /// What the operator should do.
     pub(super) repair: String,
 }
 
@@ -54,7 +63,7 @@ pub(super) struct PathAborted;
 
 #[derive(Debug)]
 pub(super) struct PathRecorder {
-    pub(super) from: NodeId,
+    pub(super) from: NamedNode,
     pub(super) to: PathTarget,
     pub(super) address: String,
     pub(super) round_trip: Option<Duration>,
@@ -68,7 +77,7 @@ pub(super) struct PathRecorder {
 
 impl PathRecorder {
     /// Starts with all steps marked as skipped. No step may continue after `deadline`.
-    pub(super) fn new(from: NodeId, to: PathTarget, address: String, deadline: Instant) -> Self {
+    pub(super) fn new(from: NamedNode, to: PathTarget, address: String, deadline: Instant) -> Self {
         let steps = STEP_KINDS.map(|kind| DiagnosticStep {
             kind: kind.into(),
             result: DiagnosticResult::Skipped.into(),
@@ -111,23 +120,25 @@ impl PathRecorder {
 
     /// Like [`PathRecorder::pass`], for a step that has ended at an earlier moment.
     pub(super) fn pass_at(&mut self, ended: Instant, kind: Kind, seen: &str) {
-        self.record_step(ended, kind, DiagnosticResult::Passed, [seen, ""]);
+        self.record_step(
+            ended,
+            kind,
+            DiagnosticResult::Passed,
+            &StepFinding::new(Fault::Unspecified, seen, ""),
+        );
     }
 
     pub(super) fn skip(&mut self, kind: Kind, reason: &str) {
-        self.record_step(self.step_began, kind, DiagnosticResult::Skipped, [reason, ""]);
+        let finding = StepFinding::new(Fault::Unspecified, reason, "");
+        self.record_step(self.step_began, kind, DiagnosticResult::Skipped, &finding);
     }
 
-    pub(super) fn warn(&mut self, kind: Kind, StepFinding { seen, repair }: &StepFinding) {
-        self.record_step(Instant::now(), kind, DiagnosticResult::Warned, [seen, repair]);
+    pub(super) fn warn(&mut self, kind: Kind, finding: &StepFinding) {
+        self.record_step(Instant::now(), kind, DiagnosticResult::Warned, finding);
     }
 
-    pub(super) fn fail(
-        &mut self,
-        kind: Kind,
-        StepFinding { seen, repair }: &StepFinding,
-    ) -> PathAborted {
-        self.record_step(Instant::now(), kind, DiagnosticResult::Failed, [seen, repair]);
+    pub(super) fn fail(&mut self, kind: Kind, finding: &StepFinding) -> PathAborted {
+        self.record_step(Instant::now(), kind, DiagnosticResult::Failed, finding);
         PathAborted
     }
 
@@ -142,9 +153,9 @@ impl PathRecorder {
             .into_iter()
             .find(|result| self.steps.iter().any(|step| step.result() == *result));
         DiagnosticPath {
-            from_node: self.from.0,
+            from_node: self.from.id.0,
             to_node: match self.to {
-                PathTarget::Node(node) => node.0,
+                PathTarget::Node(node) => node.id.0,
                 // In the API, node 0 means the vendor.
                 PathTarget::Vendor => 0,
             },
@@ -156,29 +167,44 @@ impl PathRecorder {
         }
     }
 
-    /// Stores the result of a step, and starts the timer of the next one. `texts` has the two texts
-    /// of a [`StepFinding`]: `[seen, repair]`.
+    /// Stores the result of a step, and starts the timer of the next one.
     fn record_step(
         &mut self,
         ended: Instant,
         kind: Kind,
         result: DiagnosticResult,
-        texts: [&str; 2],
+        finding: &StepFinding,
     ) {
         let took_us = microseconds(ended.saturating_duration_since(self.step_began));
         self.step_began = ended;
-        let [seen, repair] = texts.map(sanitize_text);
         if let Some(step) = self.steps.iter_mut().find(|step| step.kind() == kind) {
-            let kind = kind.into();
-            let result = result.into();
-            *step = DiagnosticStep { kind, result, took_us, seen, repair };
+            *step = DiagnosticStep {
+                kind: kind.into(),
+                result: result.into(),
+                took_us,
+                seen: sanitize_text(&finding.seen),
+                repair: sanitize_text(&finding.repair),
+                fault: finding.fault.into(),
+            };
         }
     }
 }
 
 impl StepFinding {
-    pub(super) fn new(seen: impl Into<String>, repair: impl Into<String>) -> Self {
-        Self { seen: seen.into(), repair: repair.into() }
+    pub(super) fn new(fault: Fault, seen: impl Into<String>, repair: impl Into<String>) -> Self {
+        Self { fault, seen: seen.into(), repair: repair.into() }
+    }
+}
+
+impl NamedNode {
+    pub(super) fn new(context: &NodeContext, id: NodeId) -> Self {
+        Self { id, name: context.consensus.node_name(id) }
+    }
+}
+
+impl fmt::Display for NamedNode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name)
     }
 }
 
@@ -210,18 +236,26 @@ mod tests {
     use super::*;
 
     fn recorder(time: Duration) -> PathRecorder {
-        PathRecorder::new(NodeId(1), PathTarget::Vendor, String::new(), Instant::now() + time)
+        let from = NamedNode { id: NodeId(1), name: "east-1".to_owned() };
+        PathRecorder::new(from, PathTarget::Vendor, String::new(), Instant::now() + time)
     }
 
     #[tokio::test]
     async fn a_path_has_the_result_of_its_worst_step_and_texts_without_control_characters() {
         let mut recorder = recorder(STEP_TIMEOUT);
-        recorder
-            .warn(Kind::Name, &StepFinding::new("a\u{1b}[2J\nb", "c".repeat(2 * MAX_TEXT_CHARS)));
-        recorder.fail(Kind::Tls, &StepFinding::new("", ""));
+        recorder.warn(
+            Kind::Name,
+            &StepFinding::new(
+                Fault::ResolverSilent,
+                "a\u{1b}[2J\nb",
+                "c".repeat(2 * MAX_TEXT_CHARS),
+            ),
+        );
+        recorder.fail(Kind::Tls, &StepFinding::new(Fault::TimedOut, "", ""));
         let path = recorder.into_path();
         assert_eq!(path.result(), DiagnosticResult::Failed);
         assert_eq!((&*path.steps[0].seen, path.steps[0].repair.len()), ("a [2J b", MAX_TEXT_CHARS));
+        assert_eq!(path.steps[0].fault(), Fault::ResolverSilent);
         assert!(path.steps.iter().map(DiagnosticStep::kind).eq(STEP_KINDS));
     }
 

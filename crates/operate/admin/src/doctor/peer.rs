@@ -18,13 +18,15 @@ use leasehold_transport::{
 };
 use leasehold_wire::internal::v1::doctor_client::DoctorClient;
 use leasehold_wire::internal::v1::{EchoRequest, EchoResponse};
-use leasehold_wire::v1::DiagnosticStepKind as Kind;
+use leasehold_wire::v1::{DiagnosticFault as Fault, DiagnosticStepKind as Kind};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-use super::path_recorder::{PathAborted, PathRecorder, PathTarget, STEP_TIMEOUT, StepFinding};
+use super::path_recorder::{
+    NamedNode, PathAborted, PathRecorder, PathTarget, STEP_TIMEOUT, StepFinding,
+};
 use super::steps::{
     self, FirstHop, OpenedTcpConnection, describe_rejected_certificate, handshake_repair, host_of,
     large_bodies_repair,
@@ -39,7 +41,7 @@ const ECHO_COUNT: usize = 3;
 struct PeerCheck<'a> {
     doctor: &'a DoctorInner,
     recorder: &'a mut PathRecorder,
-    node: NodeId,
+    node: NamedNode,
     hop: FirstHop,
     /// The firewall rule that this connection needs, for the repair texts.
     firewall_rule: String,
@@ -53,9 +55,10 @@ pub(super) async fn check_path(
     filler_bytes: u32,
     deadline: Instant,
 ) -> PathRecorder {
-    let mut recorder =
-        PathRecorder::new(doctor.context.node, PathTarget::Node(node), address.clone(), deadline);
     let address_advice = format!("correct it with `leasehold node set-address {node} HOST:PORT`");
+    let [from, node] = [doctor.context.node, node].map(|id| NamedNode::new(&doctor.context, id));
+    let mut recorder =
+        PathRecorder::new(from, PathTarget::Node(node.clone()), address.clone(), deadline);
     let hop = FirstHop { name: recorder.to.to_string(), address, address_advice };
     if let Ok(OpenedTcpConnection { tcp, remote, firewall_rule }) =
         steps::resolve_and_connect(&mut recorder, &hop, doctor.connector.resolver()).await
@@ -88,10 +91,13 @@ impl PeerCheck<'_> {
         remote: SocketAddr,
     ) -> Result<(Channel, LastCertificateRejection), PathAborted> {
         let Ok(endpoint) = Endpoint::from_shared(format!("http://{}", self.hop.address)) else {
-            let finding = self.wrong_address_finding("the address is not of the form HOST:PORT");
+            let finding = self.wrong_address_finding(
+                Fault::Configuration,
+                "the address is not of the form HOST:PORT",
+            );
             return Err(self.recorder.fail(Kind::Tls, &finding));
         };
-        let expected = self.doctor.context.consensus.expected_peer(Some(self.node));
+        let expected = self.doctor.context.consensus.expected_peer(Some(self.node.id));
         let handshake = self.doctor.connector.clone().handshake_with_peer(
             tcp,
             endpoint.uri().clone(),
@@ -115,6 +121,7 @@ impl PeerCheck<'_> {
             }
             Some(Err(error)) => self.diagnose_tls_failure(error, remote).await,
             None => StepFinding::new(
+                Fault::TimedOut,
                 format!("the handshake did not end in {}", self.recorder.elapsed_text()),
                 handshake_repair(self.recorder, &self.firewall_rule),
             ),
@@ -127,7 +134,7 @@ impl PeerCheck<'_> {
         error: PeerConnectError,
         remote: SocketAddr,
     ) -> StepFinding {
-        let from = self.recorder.from;
+        let from = &self.recorder.from;
         match error {
             PeerConnectError::Connect(ConnectorError::Handshake { source, host, .. }) => {
                 // There are three cases, checked in this order: the other node rejected this node's
@@ -138,6 +145,7 @@ impl PeerCheck<'_> {
                 let Some(fault) = TlsFault::from_handshake_error(&source) else {
                     let seen = format!("the connection broke during the handshake: {source}");
                     return StepFinding::new(
+                        Fault::ConnectionBroke,
                         seen,
                         handshake_repair(self.recorder, &self.firewall_rule),
                     );
@@ -154,12 +162,17 @@ impl PeerCheck<'_> {
                     &host,
                     &source.to_string(),
                 );
-                StepFinding::new(seen, self.certificate_repair(fault))
+                StepFinding::new(
+                    steps::certificate_fault(fault),
+                    seen,
+                    self.certificate_repair(fault),
+                )
             }
             PeerConnectError::Connect(ConnectorError::Rejected(rejection)) => {
                 self.rejected_certificate_finding(rejection)
             }
             PeerConnectError::Connect(ConnectorError::Expired { until, .. }) => StepFinding::new(
+                Fault::OwnCertificateExpired,
                 format!(
                     "the certificate of node {from} itself has expired: it was valid until {until}"
                 ),
@@ -169,6 +182,7 @@ impl PeerCheck<'_> {
             ),
             PeerConnectError::Connect(error @ ConnectorError::PlainTextBeyondLoopback { .. }) => {
                 StepFinding::new(
+                    Fault::Configuration,
                     error.to_string(),
                     "Add [peers.tls] to the configuration of all nodes.",
                 )
@@ -180,14 +194,16 @@ impl PeerCheck<'_> {
                 | ConnectorError::Proof { .. }
                 | ConnectorError::TimedOut { .. },
             )
-            | PeerConnectError::WrongPeer(_) => self.wrong_address_finding(&error.to_string()),
+            | PeerConnectError::WrongPeer(_) => {
+                self.wrong_address_finding(Fault::WrongServer, &error.to_string())
+            }
         }
     }
 
     /// The repair if this node rejects the other node's certificate.
     fn certificate_repair(&self, fault: TlsFault) -> String {
-        let from = self.recorder.from;
-        let to = self.node;
+        let from = &self.recorder.from;
+        let to = &self.node;
         let firewall_rule = &self.firewall_rule;
         match fault {
             TlsFault::UnknownCa => format!(
@@ -214,38 +230,49 @@ impl PeerCheck<'_> {
 
     /// The finding if the other node rejects this node's certificate.
     fn rejected_certificate_finding(&self, rejection: CertificateRejection) -> StepFinding {
-        let from = self.recorder.from;
-        let to = self.node;
-        let repair = match rejection {
-            CertificateRejection::UnknownCa => format!(
-                "Add the authority of node {from} to the file `ca` in [peers.tls] on node {to}."
+        let from = &self.recorder.from;
+        let to = &self.node;
+        let (fault, repair) = match rejection {
+            CertificateRejection::UnknownCa => (
+                Fault::OwnCertificateUntrusted,
+                format!(
+                    "Add the authority of node {from} to the file `ca` in [peers.tls] on node {to}."
+                ),
             ),
-            CertificateRejection::Expired => format!(
-                "Check the date on node {to}. If it is right, renew the certificate in [peers.tls] \
-                 on node {from}."
+            CertificateRejection::Expired => (
+                Fault::OwnCertificateExpired,
+                format!(
+                    "Check the date on node {to}. If it is right, renew the certificate in \
+                     [peers.tls] on node {from}."
+                ),
             ),
-            CertificateRejection::WrongRole => format!(
-                "Check that this is the port of [peers] on node {to}. If the address is wrong, {}.",
-                self.hop.address_advice
+            CertificateRejection::WrongRole => (
+                Fault::WrongServer,
+                format!(
+                    "Check that this is the port of [peers] on node {to}. If the address is wrong, {}.",
+                    self.hop.address_advice
+                ),
             ),
             CertificateRejection::Revoked
             | CertificateRejection::Missing
-            | CertificateRejection::Other => {
-                format!("Give node {from} a new certificate in [peers.tls].")
-            }
+            | CertificateRejection::Other => (
+                Fault::OwnCertificateRejected,
+                format!("Give node {from} a new certificate in [peers.tls]."),
+            ),
         };
         StepFinding::new(
+            fault,
             format!("node {to} rejects the certificate of node {from}: {rejection}"),
             repair,
         )
     }
 
-    fn wrong_address_finding(&self, seen: &str) -> StepFinding {
+    fn wrong_address_finding(&self, fault: Fault, seen: &str) -> StepFinding {
         let FirstHop { name, address, address_advice } = &self.hop;
         let repair = format!(
             "Check that {name} listens at {address}. If the address is wrong, {address_advice}."
         );
-        StepFinding::new(seen, repair)
+        StepFinding::new(fault, seen, repair)
     }
 
     /// The "answer" step: small echo requests. They also measure the other node's clock skew.
@@ -254,8 +281,8 @@ impl PeerCheck<'_> {
         channel: &Channel,
         rejection: &LastCertificateRejection,
     ) -> Result<(), PathAborted> {
-        let from = self.recorder.from;
-        let to = self.node;
+        let from = self.recorder.from.clone();
+        let to = self.node.clone();
         let echo = self.recorder.with_timeout(STEP_TIMEOUT, self.fastest_echo(channel)).await;
         let finding = match echo {
             Some((round_trip, Ok(ahead_ms))) => {
@@ -272,16 +299,19 @@ impl PeerCheck<'_> {
                         let finding = self.rejected_certificate_finding(rejection);
                         return Err(self.recorder.fail(Kind::Tls, &finding));
                     }
-                    (None, Some(cause)) => {
-                        self.wrong_address_finding(&format!("the connection broke: {cause}"))
-                    }
+                    (None, Some(cause)) => self.wrong_address_finding(
+                        Fault::ConnectionBroke,
+                        &format!("the connection broke: {cause}"),
+                    ),
                     (None, None) => StepFinding::new(
+                        Fault::RequestRejected,
                         format!("node {to} rejects requests of node {from}: {}", status.message()),
                         format!("Do what node {to} says. Its log has more about the rejection."),
                     ),
                 }
             }
             None => StepFinding::new(
+                Fault::TimedOut,
                 format!("node {to} did not answer in {}", self.recorder.elapsed_text()),
                 format!(
                     "Check that node {to} is not stalled or overloaded: see its log and its processors."
@@ -322,11 +352,11 @@ impl PeerCheck<'_> {
         channel: &Channel,
         bytes: u32,
     ) -> Result<(), PathAborted> {
-        let from = self.recorder.from;
-        let to = self.node;
+        let from = self.recorder.from.clone();
+        let to = self.node.clone();
         let size_kib = bytes >> 10;
-        let upload = (bytes, 0, [from, to]);
-        let download = (0, bytes, [to, from]);
+        let upload = (bytes, 0, [&from, &to]);
+        let download = (0, bytes, [&to, &from]);
         for (request_bytes, response_bytes, [sender, receiver]) in [upload, download] {
             let echo = self.echo(channel, request_bytes, response_bytes);
             let failure = match self.recorder.with_timeout(STEP_TIMEOUT, echo).await {
@@ -341,8 +371,11 @@ impl PeerCheck<'_> {
             let seen = format!(
                 "large bodies are cut: node {sender} sent {size_kib} KiB to node {receiver}, but {failure}"
             );
-            let finding =
-                StepFinding::new(seen, large_bodies_repair(self.recorder, &self.firewall_rule));
+            let finding = StepFinding::new(
+                Fault::BodyCut,
+                seen,
+                large_bodies_repair(self.recorder, &self.firewall_rule),
+            );
             return Err(self.recorder.fail(Kind::LargeBodies, &finding));
         }
         self.recorder
@@ -357,7 +390,7 @@ impl PeerCheck<'_> {
         request_bytes: u32,
         response_bytes: u32,
     ) -> Result<EchoResponse, Status> {
-        let header = self.doctor.context.consensus.header_for(self.node);
+        let header = self.doctor.context.consensus.header_for(self.node.id);
         let filler = vec![0; request_bytes as usize].into();
         let request = EchoRequest { header, filler, wanted_bytes: response_bytes };
         Ok(DoctorClient::new(channel.clone()).echo(request).await?.into_inner())

@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use leasehold_host::{LookupError, Resolver};
 use leasehold_transport::{TlsFault, UnverifiedCertificate};
-use leasehold_wire::v1::DiagnosticStepKind as Kind;
+use leasehold_wire::v1::{DiagnosticFault as Fault, DiagnosticStepKind as Kind};
 use tokio::net::TcpStream;
 
 use super::path_recorder::{PathAborted, PathRecorder, PathTarget, STEP_TIMEOUT, StepFinding};
@@ -21,7 +21,7 @@ const MAX_TIMEOUT_SHARES: u32 = 3;
 
 /// The server that this node connects to directly: the target of the path, or a proxy.
 pub(super) struct FirstHop {
-    /// Such as `node 2` or `the proxy`.
+    /// Such as `node east-2` or `the proxy`.
     pub(super) name: String,
     /// `HOST:PORT`.
     pub(super) address: String,
@@ -100,7 +100,7 @@ async fn resolve(
     hop: &FirstHop,
     resolver: &Resolver,
 ) -> Result<Vec<SocketAddr>, PathAborted> {
-    let from = recorder.from;
+    let from = recorder.from.clone();
     let host = host_of(&hop.address);
     if let Ok(address) = hop.address.parse() {
         recorder.pass(Kind::Name, &format!("{host} is an IP address"));
@@ -113,6 +113,7 @@ async fn resolve(
         }
         Some(Err(LookupError::NotFound { .. })) => name_not_found_finding(recorder, hop),
         Some(Err(_)) | None => StepFinding::new(
+            Fault::ResolverSilent,
             format!(
                 "the resolver is slow or down: no name server answered the question for {host} in {}",
                 recorder.elapsed_text()
@@ -143,9 +144,10 @@ fn name_not_found_finding(
     recorder: &PathRecorder,
     FirstHop { address, address_advice, .. }: &FirstHop,
 ) -> StepFinding {
-    let from = recorder.from;
+    let from = &recorder.from;
     let host = host_of(address);
     StepFinding::new(
+        Fault::NameNotFound,
         format!("the name {host} was not found"),
         format!(
             "Add {host} to the DNS, or to /etc/hosts on node {from}. If the name is wrong, {address_advice}."
@@ -162,6 +164,7 @@ fn connect_failure_finding(
 ) -> StepFinding {
     if error.kind() == ErrorKind::ConnectionRefused {
         return StepFinding::new(
+            Fault::PortClosed,
             format!("the port is closed: {remote} refused the connection"),
             format!(
                 "Check that {name} runs and listens at {remote}. If a firewall rejects the \
@@ -171,6 +174,7 @@ fn connect_failure_finding(
     }
     if error.kind() == ErrorKind::TimedOut {
         return StepFinding::new(
+            Fault::PacketsDropped,
             format!("packets are dropped: {remote} did not answer in {}", recorder.elapsed_text()),
             format!(
                 "In the firewall, {firewall_rule}. If that is allowed, check that the machine of {name} is up."
@@ -178,6 +182,7 @@ fn connect_failure_finding(
         );
     }
     StepFinding::new(
+        Fault::NoConnection,
         format!("no connection to {remote}: {error}"),
         format!(
             "Check that the machine of {name} is up, and that node {} has a route to it. In the \
@@ -248,6 +253,16 @@ pub(super) fn describe_rejected_certificate(
         TlsFault::Revoked => "the certificate was revoked".to_owned(),
         TlsFault::NotTls => "the other side answered without TLS".to_owned(),
         TlsFault::Other => format!("the handshake failed: {error}"),
+    }
+}
+
+pub(super) fn certificate_fault(fault: TlsFault) -> Fault {
+    match fault {
+        TlsFault::UnknownCa => Fault::CertificateUntrusted,
+        TlsFault::Expired | TlsFault::NotValidYet => Fault::CertificateExpired,
+        TlsFault::WrongHost => Fault::CertificateWrongHost,
+        TlsFault::Revoked => Fault::CertificateRevoked,
+        TlsFault::NotTls | TlsFault::Other => Fault::HandshakeFailed,
     }
 }
 

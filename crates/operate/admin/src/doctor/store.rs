@@ -13,7 +13,6 @@ use std::io;
 use std::path::PathBuf;
 
 use leasehold_host::{DependencyHealth, replace_file};
-use leasehold_ledger::id::NodeId;
 use leasehold_wire::v1::{self, DiagnosticRun, DiagnosticStep};
 use prost::Message as _;
 use tonic::Status;
@@ -30,7 +29,6 @@ const FILE_HEADER: &[u8] = b"leasehold diagnostics 1\n";
 
 #[derive(Debug)]
 pub(crate) struct DiagnosticRunStore {
-    node: NodeId,
     directory: PathBuf,
     /// A cache of the runs without their paths, by number. `None` until the folder is first read.
     summaries: Option<BTreeMap<u64, DiagnosticRun>>,
@@ -41,14 +39,8 @@ pub(crate) struct DiagnosticRunStore {
 }
 
 impl DiagnosticRunStore {
-    pub(crate) fn new(node: NodeId, directory: PathBuf) -> Self {
-        Self {
-            node,
-            directory,
-            summaries: None,
-            last_number: 0,
-            health: DependencyHealth::default(),
-        }
+    pub(crate) fn new(directory: PathBuf) -> Self {
+        Self { directory, summaries: None, last_number: 0, health: DependencyHealth::default() }
     }
 
     /// Numbers a run, stores it, and compares it with the previous run. Returns the run even if it
@@ -91,6 +83,7 @@ impl DiagnosticRunStore {
     pub(crate) fn show(
         &mut self,
         request: v1::ShowDiagnosticsRequest,
+        node_name: &str,
     ) -> Result<v1::ShowDiagnosticsResponse, Status> {
         let stored = self.newest_first();
         let candidates = if request.number == 0 { &stored[..] } else { &[request.number] };
@@ -105,16 +98,15 @@ impl DiagnosticRunStore {
                 Some((select_paths(run, request)?, comparison))
             })
         });
-        let (run, comparison) = shown.ok_or_else(|| self.not_found(request.number))?;
+        let (run, comparison) = shown.ok_or_else(|| Self::not_found(node_name, request.number))?;
         if request.compare_with != 0 && comparison.is_none() {
-            return Err(self.not_found(request.compare_with));
+            return Err(Self::not_found(node_name, request.compare_with));
         }
         let (changes, compared_with) = comparison.unwrap_or_default();
         Ok(v1::ShowDiagnosticsResponse { run: Some(run), changes, compared_with })
     }
 
-    fn not_found(&self, number: u64) -> Status {
-        let node = self.node;
+    fn not_found(node: &str, number: u64) -> Status {
         Status::not_found(match number {
             0 => format!("node {node} has kept no run: start one with `leasehold doctor`"),
             _ => {
@@ -226,7 +218,7 @@ mod tests {
     fn step(result: DiagnosticResult, seen: &str, repair: &str) -> DiagnosticStep {
         let seen = seen.to_owned();
         let repair = repair.to_owned();
-        DiagnosticStep { kind: 2, result: result.into(), took_us: 3_000, seen, repair }
+        DiagnosticStep { kind: 2, result: result.into(), took_us: 3_000, seen, repair, fault: 0 }
     }
 
     fn path(
@@ -260,7 +252,7 @@ mod tests {
             older_nodes,
             node_id: 1,
         };
-        DiagnosticRunStore::new(NodeId(1), home.path().into()).add(run);
+        DiagnosticRunStore::new(home.path().into()).add(run);
         let golden = [
             &b"leasehold diagnostics 1\n\x08\x01\x10\x09\x1a\x02al\x20\x01\x28\x04\x30\x05\x38\x06"
                 [..],
@@ -274,13 +266,12 @@ mod tests {
     #[test]
     fn the_last_runs_survive_a_restart_and_a_damaged_one_is_skipped() {
         let home = tempfile::tempdir().unwrap();
-        let open = || DiagnosticRunStore::new(NodeId(1), home.path().join("diagnostics"));
+        let open = || DiagnosticRunStore::new(home.path().join("diagnostics"));
         let show = |number, compare_with| {
-            let response = open().show(v1::ShowDiagnosticsRequest {
-                number,
-                compare_with,
-                ..Default::default()
-            });
+            let response = open().show(
+                v1::ShowDiagnosticsRequest { number, compare_with, ..Default::default() },
+                "east-1",
+            );
             response
                 .map(|response| (response.run.unwrap().number, response.compared_with))
                 .map_err(|status| status.code())
@@ -299,7 +290,7 @@ mod tests {
                 compare_with: numbers.1,
                 ..Default::default()
             };
-            let response = store.show(request).unwrap();
+            let response = store.show(request, "east-1").unwrap();
             assert_eq!((response.run.unwrap().number, response.compared_with), expected);
         }
         fs::write(store.path(25), "damaged").unwrap();
@@ -317,7 +308,7 @@ mod tests {
         let working =
             DiagnosticPath { result: passed.result, ..path(2, 1, "a:1", vec![passed.clone()]) };
         let home = tempfile::tempdir().unwrap();
-        let mut store = DiagnosticRunStore::new(NodeId(1), home.path().into());
+        let mut store = DiagnosticRunStore::new(home.path().into());
         store.add(DiagnosticRun {
             paths: vec![failing(1), working, failing(2)],
             ..Default::default()
@@ -328,7 +319,7 @@ mod tests {
                 with_all_round_trips,
                 ..Default::default()
             };
-            let paths = store.show(request).unwrap().run.unwrap().paths;
+            let paths = store.show(request, "east-1").unwrap().run.unwrap().paths;
             Vec::from_iter(paths.iter().map(|path| path.steps.len()))
         });
         assert_eq!(step_counts, [vec![2, 2], vec![2, 0, 1]]);
@@ -337,7 +328,7 @@ mod tests {
     #[test]
     fn a_run_that_cannot_be_written_is_still_returned() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let mut store = DiagnosticRunStore::new(NodeId(1), file.path().join("diagnostics"));
+        let mut store = DiagnosticRunStore::new(file.path().join("diagnostics"));
         assert_eq!(store.add(DiagnosticRun::default()).run.unwrap().number, 1);
         assert_eq!(store.list(), []);
     }
@@ -352,7 +343,7 @@ mod tests {
             DiagnosticRun { paths: node_pairs.map(path).collect(), ..DiagnosticRun::default() }
         };
         let home = tempfile::tempdir().unwrap();
-        let mut store = DiagnosticRunStore::new(NodeId(1), home.path().into());
+        let mut store = DiagnosticRunStore::new(home.path().into());
         store.add(run(DiagnosticResult::Passed));
         let response = store.add(run(DiagnosticResult::Failed));
         assert_eq!(response.changes.len(), 10_000);

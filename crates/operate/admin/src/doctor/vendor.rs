@@ -18,11 +18,13 @@ use leasehold_transport::{TlsFault, UnverifiedCertificate};
 use leasehold_vendor_client::{
     CloudSettingsError, FailureCause, KeySetProbeResult, VendorProbe, VendorRequestError,
 };
-use leasehold_wire::v1::DiagnosticStepKind as Kind;
+use leasehold_wire::v1::{DiagnosticFault as Fault, DiagnosticStepKind as Kind};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
-use super::path_recorder::{PathAborted, PathRecorder, PathTarget, STEP_TIMEOUT, StepFinding};
+use super::path_recorder::{
+    NamedNode, PathAborted, PathRecorder, PathTarget, STEP_TIMEOUT, StepFinding,
+};
 use super::steps::{
     self, FirstHop, OpenedTcpConnection, describe_rejected_certificate, host_of,
     large_bodies_repair,
@@ -71,14 +73,14 @@ pub(super) async fn check_all(
 }
 
 async fn check_path(doctor: &DoctorInner, url: &Url, deadline: Instant) -> PathRecorder {
-    let from = doctor.context.node;
+    let from = NamedNode::new(&doctor.context, doctor.context.node);
     let mut recorder = PathRecorder::new(from, PathTarget::Vendor, url.to_string(), deadline);
     let server = host_and_port(url);
     let hop = match doctor.cloud.proxy_address() {
         Some(proxy) => FirstHop {
             name: "the proxy".to_owned(),
             address: proxy.to_owned(),
-            address_advice: format!("correct [cloud] proxy on node {from}"),
+            address_advice: format!("correct [cloud] proxy on node {}", recorder.from),
         },
         None => FirstHop {
             name: recorder.to.to_string(),
@@ -140,7 +142,7 @@ impl VendorCheck<'_> {
         // Reading files is not a step of its own. The files hold the proxy's password and the CAs,
         // so fail the "proxy" step if a proxy user is configured, and otherwise the "TLS" step.
         let kind = if self.doctor.cloud.proxy_user().is_some() { Kind::Proxy } else { Kind::Tls };
-        Err(self.recorder.fail(kind, &StepFinding::new(seen, repair)))
+        Err(self.recorder.fail(kind, &StepFinding::new(Fault::Configuration, seen, repair)))
     }
 
     /// The "proxy" step for HTTPS: asks the proxy for a tunnel to the vendor.
@@ -264,7 +266,7 @@ impl VendorCheck<'_> {
             Some(Err(failure)) => format!("got {}", failure.observation),
             None => format!("got no answer in {}", self.recorder.elapsed_text()),
         };
-        let from = self.recorder.from;
+        let from = &self.recorder.from;
         // An error response points to a proxy's size limit. No response points to the network.
         let is_answered = matches!(&upload, Some(Err(failure)) if failure.cause != FailureCause::ConnectionFailed);
         let repair = if is_answered {
@@ -273,7 +275,7 @@ impl VendorCheck<'_> {
             large_bodies_repair(self.recorder, &self.firewall_rule)
         };
         let seen = format!("large bodies are cut: node {from} sent 1 MiB, but {outcome}");
-        Err(self.recorder.fail(Kind::LargeBodies, &StepFinding::new(seen, repair)))
+        Err(self.recorder.fail(Kind::LargeBodies, &StepFinding::new(Fault::BodyCut, seen, repair)))
     }
 
     /// Explains why no TLS connection was established. A `failure` of `None` means that the
@@ -283,30 +285,30 @@ impl VendorCheck<'_> {
         failure: Option<VendorRequestError>,
         tcp: TcpStream,
     ) -> StepFinding {
-        let handshake_finding = |seen| {
+        let handshake_finding = |fault, seen| {
             let repair = format!(
                 "Ask your vendor whether the License Node is down or hangs. If it is healthy, give all \
                  devices on the way the same MTU, and in the firewall, {}, without TLS inspection.",
                 self.firewall_rule
             );
-            StepFinding::new(seen, repair)
+            StepFinding::new(fault, seen, repair)
         };
         let Some(failure) = failure else {
-            return handshake_finding(format!(
-                "the handshake did not end in {}",
-                self.recorder.elapsed_text()
-            ));
+            return handshake_finding(
+                Fault::TimedOut,
+                format!("the handshake did not end in {}", self.recorder.elapsed_text()),
+            );
         };
         if failure.cause == FailureCause::ConnectionFailed {
-            return handshake_finding(format!(
-                "the connection broke during the handshake: {}",
-                failure.observation
-            ));
+            return handshake_finding(
+                Fault::ConnectionBroke,
+                format!("the connection broke during the handshake: {}", failure.observation),
+            );
         }
         let FailureCause::Tls(error) = &failure.cause else {
             return self.diagnose_failure(&failure);
         };
-        let from = self.recorder.from;
+        let from = &self.recorder.from;
         let host = host_of(&self.server);
         let fault = TlsFault::from_tls_error(error);
         let certificate = self
@@ -327,6 +329,7 @@ impl VendorCheck<'_> {
             TlsFault::WrongHost | TlsFault::NotTls | TlsFault::Other => self.portal_repair(),
         };
         StepFinding::new(
+            steps::certificate_fault(fault),
             describe_rejected_certificate(
                 fault,
                 certificate.as_ref(),
@@ -342,7 +345,7 @@ impl VendorCheck<'_> {
         &self,
         VendorRequestError { cause, observation: seen, step, .. }: &VendorRequestError,
     ) -> StepFinding {
-        let from = self.recorder.from;
+        let from = &self.recorder.from;
         let server = &self.server;
         let proxy = self
             .proxy()
@@ -350,6 +353,7 @@ impl VendorCheck<'_> {
         match cause {
             FailureCause::ProxyAuth => self.proxy_password_finding(),
             FailureCause::Forbidden => StepFinding::new(
+                Fault::RequestRejected,
                 format!("{proxy} forbids the host: {seen}"),
                 format!("Allow requests from node {from} to {server} in {proxy}."),
             ),
@@ -359,18 +363,22 @@ impl VendorCheck<'_> {
             FailureCause::VendorFailure => self.server_error_finding(seen.as_str()),
             FailureCause::UpstreamUnreachable => self.proxy_upstream_finding(seen.as_str()),
             FailureCause::ResponseAltered => StepFinding::new(
+                Fault::ResponseAltered,
                 seen.as_str(),
                 format!("Exempt {} from compression and caching in {proxy}.", self.url),
             ),
             FailureCause::NoSystemCas => StepFinding::new(
+                Fault::Configuration,
                 format!("the machine of node {from} has no certificates of authorities"),
                 "Install ca-certificates there, or name a file with them as [cloud] ca_file.",
             ),
             FailureCause::CaptivePortal => StepFinding::new(
+                Fault::CaptivePortal,
                 format!("a captive portal or another service answered with {seen}"),
                 self.portal_repair(),
             ),
             FailureCause::Busy => StepFinding::new(
+                Fault::ServerBusy,
                 format!("the License Node is busy: {seen}"),
                 "Check again in a minute. A License Node limits the requests from each address.",
             ),
@@ -378,6 +386,7 @@ impl VendorCheck<'_> {
                 if *step == ExchangeStep::Proxy =>
             {
                 StepFinding::new(
+                    Fault::ProxyFailed,
                     format!("{proxy} did not pass the request on: {seen}"),
                     format!(
                         "Check that [cloud] proxy on node {from} names an HTTP proxy, and read the proxy's log."
@@ -386,6 +395,7 @@ impl VendorCheck<'_> {
             }
             FailureCause::ConnectionFailed => self.broken_connection_finding(seen.as_str()),
             FailureCause::Tls(_) | FailureCause::Other => StepFinding::new(
+                Fault::WrongServer,
                 format!("the server is no License Node: it answered with {seen}"),
                 format!("Ask the vendor for the URL, and {CORRECT_URL_ADVICE}."),
             ),
@@ -393,12 +403,13 @@ impl VendorCheck<'_> {
     }
 
     fn proxy_password_finding(&self) -> StepFinding {
-        let from = self.recorder.from;
+        let from = &self.recorder.from;
         let proxy = self
             .proxy()
             .map_or("a proxy on the way".into(), |address| format!("the proxy {address}"));
         match self.doctor.cloud.proxy_user() {
             Some(user) => StepFinding::new(
+                Fault::ProxyPassword,
                 format!("{proxy} has refused the password of the user {user}"),
                 format!(
                     "Correct the password in the file [cloud] proxy_password_file on node {from}. \
@@ -406,6 +417,7 @@ impl VendorCheck<'_> {
                 ),
             ),
             None => StepFinding::new(
+                Fault::ProxyPassword,
                 format!("{proxy} wants a user and a password"),
                 format!(
                     "Set proxy_user and proxy_password_file in [cloud] on node {from}, and restart the node."
@@ -417,6 +429,7 @@ impl VendorCheck<'_> {
     fn proxy_upstream_finding(&self, seen: &str) -> StepFinding {
         let (host, port) = self.server.rsplit_once(':').unwrap_or_default();
         StepFinding::new(
+            Fault::ProxyUpstream,
             format!("the proxy can't reach {}: {seen}", self.server),
             format!(
                 "Ask your vendor whether the License Node runs. If it does, check that the proxy finds \
@@ -433,6 +446,7 @@ impl VendorCheck<'_> {
             "Your network passes the request on."
         };
         StepFinding::new(
+            Fault::ServerError,
             format!("the License Node is down or failing: the answer was {seen}"),
             format!("Tell your vendor that {} fails. {otherwise}", self.url),
         )
@@ -444,11 +458,12 @@ impl VendorCheck<'_> {
              look for a filter or a slow link on the way.",
             self.server
         );
-        StepFinding::new(seen, repair)
+        StepFinding::new(Fault::TimedOut, seen, repair)
     }
 
     fn broken_connection_finding(&self, seen: &str) -> StepFinding {
         StepFinding::new(
+            Fault::ConnectionBroke,
             format!("the connection opened, but the request failed: {seen}"),
             format!(
                 "Ask your vendor whether the License Node runs. If it does, in the firewall, {}, also \

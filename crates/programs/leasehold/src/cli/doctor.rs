@@ -4,19 +4,20 @@
 //! A *run* checks *paths*: from a node to another node, or to the vendor. Each path is checked in
 //! *steps* (name, connection, TLS, ...), and a step that fails says how to repair it.
 
-use std::fmt::Write as _;
 use std::time::Duration;
 
 use clap::Args;
+use leasehold_display::Column::{Number, Text};
 use leasehold_display::{
-    diagnostic_result_name, diagnostic_step_label, diagnostic_step_name, format_timestamp,
-    format_us_as_ms, new_table, render_table,
+    Cell, diagnostic_result_name, diagnostic_runs_table, diagnostic_step_label,
+    diagnostic_step_name, diagnostic_steps_table, format_rows, format_table, format_timestamp,
+    format_us_as_ms,
 };
-use leasehold_wire::v1;
+use leasehold_wire::v1::{self, DiagnosticResult, DiagnosticStepKind};
 use serde::Serialize;
 
 use super::admin::AdminOptions;
-use super::members::node_name;
+use super::members::{node_name, node_names};
 use super::print::non_empty;
 use super::{Failure, Output};
 
@@ -125,7 +126,7 @@ pub(super) async fn run(options: &DoctorOptions, output: Output) -> Result<(), F
     if *list {
         let response = target.call(client.list_diagnostics(v1::ListDiagnosticsRequest {})).await?;
         let runs = response.runs.iter().map(DoctorRunSummary::from_run).collect();
-        return output.print(&DoctorRunList { runs }, DoctorRunList::text);
+        return output.print(&DoctorRunList { runs }, |_| list_text(&response.runs));
     }
     if let Some(number) = show {
         // In this request, `number: 0` selects the newest run, and `compare_with: 0` selects the
@@ -134,24 +135,41 @@ pub(super) async fn run(options: &DoctorOptions, output: Output) -> Result<(), F
         let compare_with = compare.unwrap_or(0);
         let request = v1::ShowDiagnosticsRequest { number, compare_with, ..Default::default() };
         let response = target.call(client.show_diagnostics(request)).await?;
-        let diagnosis = Diagnosis::from_run(response.run, response.changes, response.compared_with);
-        return output.print(&diagnosis, |diagnosis| diagnosis.text(*steps));
+        let run = response.run.unwrap_or_default();
+        return print_run(output, &run, &response.changes, response.compared_with, *steps);
     }
     let call = client.run_diagnostics(v1::RunDiagnosticsRequest { all: *all });
     let response = target.call_with_timeout(DIAGNOSTICS_TIMEOUT, call).await?;
-    let diagnosis = Diagnosis::from_run(response.run, response.changes, response.compared_with);
-    output.print(&diagnosis, |diagnosis| diagnosis.text(*steps))?;
+    let run = response.run.unwrap_or_default();
+    print_run(output, &run, &response.changes, response.compared_with, *steps)?;
     let mut of_hosts = super::status::fetch(&target).await?.typed_warnings;
     of_hosts.retain(|warning| warning.kind() == v1::WarningKind::Dependency);
     of_hosts.iter().for_each(|warning| {
         super::print::print_notice(super::print::Code::Configuration, &warning.text)
     });
-    let DoctorRunSummary { failed, silent_nodes, .. } = &diagnosis.summary;
-    match (failed, silent_nodes.as_slice()) {
+    match (run.failed, run.silent_nodes.as_slice()) {
         (0, []) => Ok(()),
-        (0, silent) => Err(Failure::failed(format!("{} did not answer", format_node_ids(silent)))),
-        _ => Err(Failure::failed(format!("{failed} of {} paths failed", diagnosis.paths.len()))),
+        (0, silent) => Err(Failure::failed(format!("{} did not answer", format_nodes(silent)))),
+        (failed, _) => {
+            Err(Failure::failed(format!("{failed} of {} paths failed", run.paths.len())))
+        }
     }
+}
+
+fn print_run(
+    output: Output,
+    run: &v1::DiagnosticRun,
+    changes: &[v1::DiagnosticChange],
+    compared_with: u64,
+    with_steps: bool,
+) -> Result<(), Failure> {
+    let diagnosis = Diagnosis {
+        summary: DoctorRunSummary::from_run(run),
+        paths: run.paths.iter().map(PathResultRow::from).collect(),
+        compared_with: (compared_with > 0).then_some(compared_with),
+        changes: changes.iter().map(PathChangeRow::from).collect(),
+    };
+    output.print(&diagnosis, |diagnosis| run_text(run, with_steps) + &diagnosis.changes_text())
 }
 
 impl DoctorRunSummary {
@@ -169,155 +187,137 @@ impl DoctorRunSummary {
             older_nodes: run.older_nodes.clone(),
         }
     }
-
-    fn cells(&self) -> [String; 8] {
-        let silent: Vec<String> = self.silent_nodes.iter().copied().map(node_name).collect();
-        [
-            self.run.to_string(),
-            self.at.clone().unwrap_or_else(|| "-".to_owned()),
-            self.who.clone().unwrap_or_else(|| "-".to_owned()),
-            if self.all { "all".to_owned() } else { format!("node {}", node_name(self.node)) },
-            self.passed.to_string(),
-            self.warned.to_string(),
-            self.failed.to_string(),
-            non_empty(silent.join(",")).unwrap_or_else(|| "-".to_owned()),
-        ]
-    }
 }
 
-impl DoctorRunList {
-    fn text(&self) -> String {
-        if self.runs.is_empty() {
-            return "this node has kept no run: start one with `leasehold doctor`\n".to_owned();
-        }
-        let headers = ["RUN", "TIME", "WHO", "FROM", "PASSED", "WARNED", "FAILED", "SILENT NODES"];
-        let mut table = new_table(&headers, &["RUN", "PASSED", "WARNED", "FAILED"]);
-        table.add_rows(self.runs.iter().map(DoctorRunSummary::cells));
-        render_table(&table)
+fn list_text(runs: &[v1::DiagnosticRun]) -> String {
+    if runs.is_empty() {
+        return "this node has kept no run: start one with `leasehold doctor`\n".to_owned();
     }
+    format_table(&diagnostic_runs_table(
+        runs,
+        |unix_ms| format_timestamp(unix_ms).into(),
+        node_name,
+    ))
 }
 
-/// The steps, as the JSON output names them.
-const STEP_NAMES: [&str; 7] =
-    ["name", "connection", "proxy", "tls", "answer", "clock", "large_bodies"];
-
-impl Diagnosis {
-    fn from_run(
-        run: Option<v1::DiagnosticRun>,
-        changes: Vec<v1::DiagnosticChange>,
-        compared_with: u64,
-    ) -> Self {
-        let run = run.unwrap_or_default();
-        Self {
-            summary: DoctorRunSummary::from_run(&run),
-            paths: run.paths.into_iter().map(PathResultRow::from).collect(),
-            compared_with: (compared_with > 0).then_some(compared_with),
-            changes: changes.into_iter().map(PathChangeRow::from).collect(),
-        }
+/// The parts of the screen, with an empty line between them.
+fn run_text(run: &v1::DiagnosticRun, with_steps: bool) -> String {
+    let v1::DiagnosticRun { number, passed, warned, failed, paths, .. } = run;
+    let at = format_timestamp(run.unix_ms).map_or_default(|at| format!(", {at}"));
+    let counts = match paths.len() {
+        0 => "nothing to check, because the node knows no other node and no vendor".to_owned(),
+        _ => format!("{passed} passed, {warned} warned, {failed} failed"),
+    };
+    let mut parts =
+        vec![format!("run {number} of node {}{at}: {counts}\n", node_name(run.node_id))];
+    if with_steps {
+        parts.extend(paths.iter().map(steps_text));
+    } else {
+        parts.push(paths_table(paths));
     }
+    parts.extend(problem_texts(paths));
+    parts.push(unchecked_nodes_text(run));
+    parts.retain(|part| !part.is_empty());
+    parts.join("\n")
+}
 
-    /// The parts of the screen, with an empty line between them.
-    fn text(&self, with_steps: bool) -> String {
-        let mut parts = vec![self.header_text()];
-        if with_steps {
-            parts.extend(self.paths.iter().map(PathResultRow::steps_text));
-        } else {
-            parts.push(self.paths_table());
-        }
-        parts.extend(self.problem_texts());
-        parts.extend([self.unchecked_nodes_text(), self.changes_text()]);
-        parts.retain(|part| !part.is_empty());
-        parts.join("\n")
+fn paths_table(paths: &[v1::DiagnosticPath]) -> String {
+    use DiagnosticStepKind::{Answer, Clock, Connection, LargeBodies, Name, Proxy, Tls};
+    let kinds = [Name, Connection, Proxy, Tls, Answer, Clock, LargeBodies];
+    let row = |path: &v1::DiagnosticPath| {
+        let marks = kinds.map(|kind| {
+            let step = path.steps.iter().find(|step| step.kind() == kind);
+            result_mark(step.map_or_default(v1::DiagnosticStep::result)).into()
+        });
+        let ends = PathEndpoints::of(path);
+        let names = [format!("node {}", node_name(ends.from_node)), ends.target_name()];
+        let round_trip = (path.round_trip_us > 0).then(|| format_us_as_ms(path.round_trip_us));
+        let cells = names.into_iter().chain([ends.address]).map(Cell::from).chain(marks);
+        Vec::from_iter(cells.chain([round_trip.into()]))
+    };
+    let fits_on_screen = paths.len() <= MAX_ROWS;
+    let shown =
+        paths.iter().filter(|path| fits_on_screen || path.result() != DiagnosticResult::Passed);
+    let rows = Vec::from_iter(shown.map(row));
+    if rows.is_empty() {
+        return String::new();
     }
+    let labels = ["From", "To", "Address"].into_iter().chain(kinds.map(diagnostic_step_label));
+    format_rows(&Vec::from_iter(labels.map(Text).chain([Number("Round trip")])), rows)
+}
 
-    fn header_text(&self) -> String {
-        let DoctorRunSummary { run, node, at, passed, warned, failed, .. } = &self.summary;
-        let at = at.as_ref().map(|at| format!(", {at}")).unwrap_or_default();
-        let counts = match self.paths.len() {
-            0 => "nothing to check, because the node knows no other node and no vendor".to_owned(),
-            _ => format!("{passed} passed, {warned} warned, {failed} failed"),
-        };
-        format!("run {run} of node {node}{at}: {counts}\n")
-    }
+fn steps_text(path: &v1::DiagnosticPath) -> String {
+    let round_trip = match path.round_trip_us {
+        0 => String::new(),
+        us => format!(", round trip {}", format_us_as_ms(us)),
+    };
+    let steps = format_table(&diagnostic_steps_table(path));
+    format!("{}{round_trip}\n{steps}", PathEndpoints::of(path).text())
+}
 
-    fn paths_table(&self) -> String {
-        let fits_on_screen = self.paths.len() <= MAX_ROWS;
-        let shown = self.paths.iter().filter(|path| fits_on_screen || path.result != "passed");
-        let rows: Vec<Vec<String>> = shown.map(PathResultRow::cells).collect();
-        if rows.is_empty() {
-            return String::new();
-        }
-        let steps = STEP_NAMES.map(|step| diagnostic_step_label(step).to_uppercase());
-        let steps = steps.iter().map(String::as_str);
-        let headers: Vec<&str> =
-            ["FROM", "TO", "ADDRESS"].into_iter().chain(steps).chain(["ROUND TRIP"]).collect();
-        let mut table = new_table(&headers, &["ROUND TRIP"]);
-        table.add_rows(rows);
-        render_table(&table)
-    }
-
-    /// For each step that failed or has a warning, says what it observed and how to repair it. If
-    /// several steps have the same texts, they are listed together and the texts appear once.
-    fn problem_texts(&self) -> Vec<String> {
-        // Each group has the heading lines of its steps, and the texts that they share.
-        let mut groups: Vec<(String, String)> = Vec::new();
-        for PathResultRow { ends, steps, .. } in &self.paths {
-            for step in steps.iter().filter(|step| ["failed", "warned"].contains(&&*step.result)) {
-                let heading = format!(
-                    "{}  {}: {}\n",
-                    step.result_label(),
-                    ends.text(),
-                    diagnostic_step_label(&step.step)
-                );
-                let texts = match (&step.seen, &step.repair) {
-                    (Some(seen), Some(repair)) => {
-                        wrap_with_label("seen", seen) + &wrap_with_label("repair", repair)
-                    }
-                    _ => wrap_with_label(
-                        "repair",
-                        &format!("Run `leasehold doctor` at node {}.", ends.from_node),
-                    ),
-                };
-                match groups.iter_mut().find(|(_, group_texts)| *group_texts == texts) {
-                    Some((headings, _)) => *headings += &heading,
-                    None => groups.push((heading, texts)),
-                }
+/// For each step that failed or has a warning, says what it observed and how to repair it. If
+/// several steps have the same texts, they are listed together and the texts appear once.
+fn problem_texts(paths: &[v1::DiagnosticPath]) -> Vec<String> {
+    // Each group has the heading lines of its steps, and the texts that they share.
+    let mut groups: Vec<(String, String)> = Vec::new();
+    let problems = [DiagnosticResult::Failed, DiagnosticResult::Warned];
+    for path in paths {
+        for step in path.steps.iter().filter(|step| problems.contains(&step.result())) {
+            let (mark, label) = (result_mark(step.result()), diagnostic_step_label(step.kind()));
+            let heading = format!("{mark}  {}: {label}\n", PathEndpoints::of(path).text());
+            let texts = if step.seen.is_empty() || step.repair.is_empty() {
+                let from = node_name(path.from_node);
+                wrap_with_label("repair", &format!("Run `leasehold doctor` at node {from}."))
+            } else {
+                wrap_with_label("seen", &step.seen) + &wrap_with_label("repair", &step.repair)
+            };
+            match groups.iter_mut().find(|(_, group_texts)| *group_texts == texts) {
+                Some((headings, _)) => *headings += &heading,
+                None => groups.push((heading, texts)),
             }
         }
-        groups.into_iter().map(|(headings, texts)| headings + &texts).collect()
     }
+    groups.into_iter().map(|(headings, texts)| headings + &texts).collect()
+}
 
-    /// Names the nodes whose paths are missing.
-    fn unchecked_nodes_text(&self) -> String {
-        let DoctorRunSummary { silent_nodes, older_nodes, .. } = &self.summary;
-        let reasons = [
-            (silent_nodes, "no answer. To check from a node that runs, name it with --admin"),
-            (older_nodes, "the release there has no diagnostics"),
-        ];
-        let with_nodes = reasons.into_iter().filter(|(missing, _)| !missing.is_empty());
-        let line = |(missing, reason): (&Vec<u64>, _)| {
-            format!("not checked from {}: {reason}\n", format_node_ids(missing))
-        };
-        with_nodes.map(line).collect()
+/// Names the nodes whose paths are missing.
+fn unchecked_nodes_text(run: &v1::DiagnosticRun) -> String {
+    let reasons = [
+        (&run.silent_nodes, "no answer. To check from a node that runs, name it with --admin"),
+        (&run.older_nodes, "the release there has no diagnostics"),
+    ];
+    let missing = reasons.into_iter().filter(|(nodes, _)| !nodes.is_empty());
+    missing
+        .map(|(nodes, reason)| format!("not checked from {}: {reason}\n", format_nodes(nodes)))
+        .collect()
+}
+
+/// Problems stand out in capitals.
+fn result_mark(result: DiagnosticResult) -> &'static str {
+    match result {
+        DiagnosticResult::Passed => "ok",
+        DiagnosticResult::Warned => "WARNED",
+        DiagnosticResult::Failed => "FAILED",
+        DiagnosticResult::Skipped | DiagnosticResult::Unspecified => "-",
     }
+}
 
+impl Diagnosis {
     fn changes_text(&self) -> String {
         let Some(other_run) = self.compared_with else { return String::new() };
-        if self.changes.is_empty() {
-            return format!("compared with run {other_run}: no change\n");
-        }
-        let mut text = format!("compared with run {other_run}:\n");
-        for PathChangeRow { ends, text: change, .. } in &self.changes {
-            // Writing to a string does not fail.
-            let _ = writeln!(text, "  {} {change}", ends.text());
-        }
-        text
+        let lines = self.changes.iter().map(|row| format!("  {} {}\n", row.ends.text(), row.text));
+        let none = if self.changes.is_empty() { " no change" } else { "" };
+        format!("\ncompared with run {other_run}:{none}\n{}", String::from_iter(lines))
     }
 }
 
 impl PathEndpoints {
-    fn new(from_node: u64, to_node: u64, address: String) -> Self {
-        Self { from_node, to_node: (to_node > 0).then_some(to_node), address }
+    fn new(from_node: u64, to_node: u64, address: &str) -> Self {
+        Self { from_node, to_node: (to_node > 0).then_some(to_node), address: address.to_owned() }
+    }
+
+    fn of(path: &v1::DiagnosticPath) -> Self {
+        Self::new(path.from_node, path.to_node, &path.address)
     }
 
     fn target_name(&self) -> String {
@@ -325,91 +325,38 @@ impl PathEndpoints {
     }
 
     fn text(&self) -> String {
-        format!("node {} to {} ({})", self.from_node, self.target_name(), self.address)
+        format!("node {} to {} ({})", node_name(self.from_node), self.target_name(), self.address)
     }
 }
 
-impl PathResultRow {
-    fn cells(&self) -> Vec<String> {
-        let PathEndpoints { from_node, address, .. } = &self.ends;
-        let mark = |name| {
-            self.steps
-                .iter()
-                .find(|step| step.step == name)
-                .map_or("-", StepResultRow::result_label)
-        };
-        let marks = STEP_NAMES.map(|name| mark(name).to_owned());
-        let round_trip = self.round_trip_us.map_or_else(|| "-".to_owned(), format_us_as_ms);
-        let ends =
-            [format!("node {}", node_name(*from_node)), self.ends.target_name(), address.clone()];
-        ends.into_iter().chain(marks).chain([round_trip]).collect()
-    }
-
-    fn steps_text(&self) -> String {
-        let mut table = new_table(&["STEP", "RESULT", "TIME", "SEEN"], &["TIME"]);
-        table.add_rows(self.steps.iter().map(|step| {
-            let duration = if step.result_label() == "-" {
-                "-".to_owned()
-            } else {
-                format_us_as_ms(step.took_us)
-            };
-            [
-                diagnostic_step_label(&step.step),
-                step.result_label().to_owned(),
-                duration,
-                step.seen.clone().unwrap_or_default(),
-            ]
-        }));
-        let round_trip =
-            self.round_trip_us.map(|us| format!(", round trip {}", format_us_as_ms(us)));
-        format!("{}{}\n{}", self.ends.text(), round_trip.unwrap_or_default(), render_table(&table))
-    }
-}
-
-impl StepResultRow {
-    fn result_label(&self) -> &'static str {
-        match self.result.as_str() {
-            "passed" => "ok",
-            "warned" => "WARNED",
-            "failed" => "FAILED",
-            _ => "-",
-        }
-    }
-}
-
-impl From<v1::DiagnosticPath> for PathResultRow {
-    fn from(path: v1::DiagnosticPath) -> Self {
-        Self {
-            result: diagnostic_result_name(path.result()),
-            round_trip_us: (path.round_trip_us > 0).then_some(path.round_trip_us),
-            steps: path.steps.into_iter().map(StepResultRow::from).collect(),
-            ends: PathEndpoints::new(path.from_node, path.to_node, path.address),
-        }
-    }
-}
-
-impl From<v1::DiagnosticStep> for StepResultRow {
-    fn from(step: v1::DiagnosticStep) -> Self {
-        Self {
+impl From<&v1::DiagnosticPath> for PathResultRow {
+    fn from(path: &v1::DiagnosticPath) -> Self {
+        let steps = path.steps.iter().map(|step| StepResultRow {
             step: diagnostic_step_name(step.kind()),
             result: diagnostic_result_name(step.result()),
             took_us: step.took_us,
-            seen: non_empty(step.seen),
-            repair: non_empty(step.repair),
+            seen: non_empty(step.seen.clone()),
+            repair: non_empty(step.repair.clone()),
+        });
+        Self {
+            ends: PathEndpoints::of(path),
+            result: diagnostic_result_name(path.result()),
+            round_trip_us: (path.round_trip_us > 0).then_some(path.round_trip_us),
+            steps: steps.collect(),
         }
     }
 }
 
-impl From<v1::DiagnosticChange> for PathChangeRow {
-    fn from(change: v1::DiagnosticChange) -> Self {
+impl From<&v1::DiagnosticChange> for PathChangeRow {
+    fn from(change: &v1::DiagnosticChange) -> Self {
         let name = |result| {
-            (result != v1::DiagnosticResult::Unspecified).then(|| diagnostic_result_name(result))
+            (result != DiagnosticResult::Unspecified).then(|| diagnostic_result_name(result))
         };
         Self {
+            ends: PathEndpoints::new(change.from_node, change.to_node, &change.address),
             before: name(change.before()),
             now: name(change.now()),
-            ends: PathEndpoints::new(change.from_node, change.to_node, change.address),
-            text: change.text,
+            text: change.text.clone(),
         }
     }
 }
@@ -421,27 +368,27 @@ fn wrap_with_label(label: &str, text: &str) -> String {
     leasehold_display::wrap(text, WIDTH, &first, &" ".repeat(first.len()))
 }
 
-/// Such as `node 2` or `nodes 2, 3`.
-fn format_node_ids(ids: &[u64]) -> String {
-    let names: Vec<String> = ids.iter().map(u64::to_string).collect();
-    format!("node{} {}", if ids.len() == 1 { "" } else { "s" }, names.join(", "))
+/// Such as `node east-2` or `nodes east-2, west-1`.
+fn format_nodes(ids: &[u64]) -> String {
+    format!("node{} {}", if ids.len() == 1 { "" } else { "s" }, node_names(ids))
 }
 
 #[cfg(test)]
 mod tests {
-    use v1::DiagnosticResult::{Failed, Passed};
+    use DiagnosticResult::{Failed, Passed};
 
     use super::*;
 
     /// A run of node 1 with one path for each result. The first path leads to the vendor.
-    fn diagnosis(results: &[v1::DiagnosticResult]) -> Diagnosis {
-        let path = |(to_node, result): (u64, &v1::DiagnosticResult)| {
+    fn run_with(results: &[DiagnosticResult]) -> v1::DiagnosticRun {
+        let path = |(to_node, result): (u64, &DiagnosticResult)| {
             let step = v1::DiagnosticStep {
-                kind: v1::DiagnosticStepKind::LargeBodies.into(),
+                kind: DiagnosticStepKind::LargeBodies.into(),
                 result: (*result).into(),
                 took_us: 7,
                 seen: "cut".to_owned(),
                 repair: "Repair it. ".repeat(9),
+                fault: v1::DiagnosticFault::BodyCut.into(),
             };
 
             v1::DiagnosticPath {
@@ -454,15 +401,13 @@ mod tests {
             }
         };
         let paths = (0..).zip(results).map(path).collect();
-        let run =
-            v1::DiagnosticRun { number: 2, node_id: 1, paths, ..v1::DiagnosticRun::default() };
-        Diagnosis::from_run(Some(run), Vec::new(), 1)
+        v1::DiagnosticRun { number: 2, node_id: 1, paths, ..v1::DiagnosticRun::default() }
     }
 
     #[test]
     fn a_large_run_shows_only_failed_paths_and_equal_texts_once() {
         let results = [[Failed, Passed, Failed].as_slice(), &[Passed; MAX_ROWS]].concat();
-        let text = diagnosis(&results).text(false);
+        let text = run_text(&run_with(&results), false);
         assert_eq!(text.matches("1.2 ms").count(), 2, "{text}");
         let expected = "
 FAILED  node 1 to vendor (a:1): large bodies
@@ -470,9 +415,11 @@ FAILED  node 1 to node 2 (a:1): large bodies
   seen    cut
   repair  Repair it. Repair it. Repair it. Repair it. Repair it. Repair it. Repair it. Repair it.
           Repair it.
-
-compared with run 1: no change
 ";
         assert!(text.ends_with(expected), "{text}");
+        let summary = DoctorRunSummary::from_run(&run_with(&[]));
+        let unchanged =
+            Diagnosis { summary, paths: Vec::new(), compared_with: Some(1), changes: Vec::new() };
+        assert_eq!(unchanged.changes_text(), "\ncompared with run 1: no change\n");
     }
 }

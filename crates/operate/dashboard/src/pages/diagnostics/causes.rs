@@ -1,20 +1,20 @@
 //! Groups the problems of a run by their cause, because one dead site breaks many paths.
 //!
-//! Nodes report a problem as text. Two problems have the same *cause* if they are at the same step,
-//! and their texts differ only in numbers and addresses. The query field `cause` lists the paths of
-//! one cause, by its number from 1, or of `all`.
+//! Two problems have the same *cause* if they have the same fault at the same step. The query field
+//! `cause` lists the paths of one cause, by its number from 1, or of `all`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use leasehold_display::{format_count, format_list, to_sentence};
+use leasehold_display::{
+    diagnostic_result_tone as result_tone, diagnostic_step_label as step_label, format_count,
+    format_list, to_sentence,
+};
 use leasehold_pages::Column::Text;
 use leasehold_pages::{Block, Button, Cell, ConcernView, Section, Table, Tone};
 use leasehold_wire::v1;
 
-use super::{
-    PageContext, VENDOR, or_dash, path_key, result_tone, run_url, step_label, target_name,
-};
+use super::{PageContext, VENDOR, or_dash, path_key, run_url, target_name};
 
 /// Further causes are only counted, and listed in the table of all problems.
 const MAX_CAUSES_SHOWN: usize = 12;
@@ -53,13 +53,7 @@ fn group_by_cause(paths: &[v1::DiagnosticPath]) -> Vec<Vec<Problem<'_>>> {
     let mut causes: BTreeMap<_, Vec<Problem<'_>>> = BTreeMap::new();
     for path in paths {
         for step in path.steps.iter().filter(|step| result_tone(step.result()) >= Tone::Warn) {
-            let host = path.address.rsplit_once(':').map_or("", |(host, _)| host);
-            let is_general =
-                |word: &&str| *word != host && !word.bytes().any(|byte| byte.is_ascii_digit());
-            let words = step.seen.split(' ').map(|word| word.trim_end_matches([':', ',']));
-            let mut general = String::with_capacity(step.seen.len());
-            general.extend(words.filter(is_general));
-            let key = (path.to_node == VENDOR, step.kind, step.result, general);
+            let key = (path.to_node == VENDOR, step.kind, step.result, step.fault);
             causes.entry(key).or_default().push((path, step));
         }
     }
@@ -79,19 +73,21 @@ fn concern(context: &PageContext, number: u64, problems: &[Problem<'_>]) -> Conc
         describe_directions(context, problems),
         step_label(step.kind())
     );
-    let seen = overview.name_nodes(&step.seen);
+    let v1::DiagnosticStep { seen, repair, .. } = step;
+    // Steps without a fault may have any causes.
+    let is_typical = step.fault() != v1::DiagnosticFault::Unspecified
+        || problems.iter().all(|(_, other)| other.seen == *seen);
     let what = if seen.is_empty() {
         format!("{place}. The run has too many problems to keep the texts of these")
-    } else if has_one_address {
+    } else if has_one_address && is_typical {
         format!("{place}: {seen}")
     } else {
         format!("{place}. For example, {seen}")
     };
-    let repair = overview.name_nodes(&step.repair);
     let advice = if repair.is_empty() {
         "Repair the other causes, and run the checks again.".to_owned()
     } else if problems.iter().all(|(_, other)| other.repair == step.repair) {
-        repair
+        repair.clone()
     } else {
         let from = overview.node_name(path.from_node);
         format!("For the path from {from} to {}: {repair}", target_name(context, path.to_node))
@@ -137,10 +133,9 @@ fn problems_table(context: &PageContext, problems: &[Problem<'_>]) -> Block {
     let headers =
         [Text("From"), Text("To"), Text("At step"), Text("What was seen"), Text("Details")];
     let mut table = Table::without_rows("paths", &headers).fill_page(problems, row, &context.query);
-    // Names and links are made after pagination, because there may be ten thousand paths.
+    // Links are made after pagination, because there may be ten thousand paths.
     for row in &mut table.rows {
-        if let [.., seen, details] = row.as_mut_slice() {
-            seen.text = context.overview.name_nodes(&seen.text);
+        if let [.., details] = row.as_mut_slice() {
             let url = context.query.url_with(&[("path", &details.text)]) + "#steps";
             *details = Cell::from("Steps and repair").with_link(url);
         }
@@ -154,39 +149,39 @@ fn list_url(context: &PageContext, cause: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use leasehold_wire::v1::DiagnosticFault::{
+        NameNotFound, PacketsDropped, PortClosed, Unspecified,
+    };
     use leasehold_wire::v1::DiagnosticResult::{Failed, Passed, Warned};
 
     use super::*;
 
     #[test]
-    fn texts_that_differ_only_in_numbers_and_addresses_have_one_cause() {
+    fn paths_with_the_same_fault_have_one_cause_whatever_their_texts() {
         let paths = [
-            (1, "a:1", Warned, "packets are dropped: 192.0.2.1:1 did not answer in 3.0 s"),
-            (2, "b:1", Failed, "packets are dropped: 192.0.2.2:1 did not answer in 3.0 s"),
-            (3, "c:1", Failed, "packets are dropped: 192.0.2.3:1 did not answer in 3.1 s"),
-            (4, "d:1", Failed, "the port is closed: 192.0.2.4:1 refused the connection"),
-            (5, "east:1", Failed, "the name east was not found"),
-            (6, "west:1", Failed, "the name west was not found"),
-            (7, "g:1", Passed, "connected"),
-            (VENDOR, "h:1", Failed, "the port is closed: 192.0.2.8:1 refused the connection"),
+            (1, Warned, PacketsDropped),
+            (2, Failed, PacketsDropped),
+            (3, Failed, PacketsDropped),
+            (4, Failed, PortClosed),
+            (5, Failed, NameNotFound),
+            (6, Failed, NameNotFound),
+            (7, Passed, Unspecified),
+            (8, Failed, Unspecified),
+            (VENDOR, Failed, PortClosed),
         ];
-        let paths = paths.map(|(to_node, address, result, seen)| {
+        let paths = paths.map(|(to_node, result, fault)| {
             let step = v1::DiagnosticStep {
                 result: result.into(),
-                seen: seen.to_owned(),
+                fault: fault.into(),
+                seen: "a".repeat(to_node.try_into().unwrap()),
                 ..Default::default()
             };
-            v1::DiagnosticPath {
-                to_node,
-                address: address.to_owned(),
-                steps: vec![step],
-                ..Default::default()
-            }
+            v1::DiagnosticPath { to_node, steps: vec![step], ..Default::default() }
         });
         let targets: Vec<Vec<u64>> = group_by_cause(&paths)
             .iter()
             .map(|problems| problems.iter().map(|(path, _)| path.to_node).collect())
             .collect();
-        assert_eq!(targets, [vec![2, 3], vec![5, 6], vec![4], vec![VENDOR], vec![1]]);
+        assert_eq!(targets, [vec![5, 6], vec![2, 3], vec![8], vec![4], vec![VENDOR], vec![1]]);
     }
 }

@@ -2,14 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_display::format_us_as_ms;
+use leasehold_display::{diagnostic_result_tone, diagnostic_step_label, format_us_as_ms};
 use leasehold_pages::matrix::{Matrix, MatrixCell, MatrixHeader, MatrixRow};
 use leasehold_pages::{Block, Tone};
 use leasehold_wire::v1;
 
-use super::{
-    PageContext, VENDOR, is_selected, path_key, result_tone, run_url, selected_path, step_label,
-};
+use super::{PageContext, VENDOR, is_selected, path_key, run_url, selected_path};
 
 /// A node's site and id.
 type SiteAndNode<'a> = (&'a str, u64);
@@ -68,8 +66,10 @@ fn gap(run: &v1::DiagnosticRun, node: u64) -> Option<&'static str> {
 
 /// Shows the worst of `paths`. A node has several paths to a vendor with several URLs.
 fn cell(context: &PageContext, paths: &[&v1::DiagnosticPath]) -> Option<MatrixCell> {
-    let worst = paths.iter().max_by_key(|path| (result_tone(path.result()), path.round_trip_us))?;
-    let tone = result_tone(worst.result());
+    let worst = paths
+        .iter()
+        .max_by_key(|path| (diagnostic_result_tone(path.result()), path.round_trip_us))?;
+    let tone = diagnostic_result_tone(worst.result());
     let text = if tone < Tone::Warn {
         format_us_as_ms(worst.round_trip_us)
     } else if paths.len() > 1 {
@@ -78,7 +78,7 @@ fn cell(context: &PageContext, paths: &[&v1::DiagnosticPath]) -> Option<MatrixCe
         format!("{count} of {} {verb}", paths.len())
     } else {
         let step = worst.steps.iter().find(|step| step.result == worst.result);
-        step_label(step.map(v1::DiagnosticStep::kind).unwrap_or_default())
+        diagnostic_step_label(step.map_or_default(v1::DiagnosticStep::kind)).to_owned()
     };
     let href = run_url(context, &[("path", &path_key(worst))], "steps");
     let selection = selected_path(context);

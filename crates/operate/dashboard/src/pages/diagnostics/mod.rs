@@ -8,14 +8,14 @@ mod causes;
 mod matrix;
 
 use leasehold_display::{
-    diagnostic_result_name, diagnostic_step_label, diagnostic_step_name, format_list,
-    format_rough_duration, format_us_as_ms, ms_since, to_sentence,
+    diagnostic_result_cell, diagnostic_runs_table, diagnostic_steps_table, format_list,
+    format_rough_duration, ms_since, to_sentence,
 };
-use leasehold_pages::Column::{Number, Text};
+use leasehold_pages::Column::Text;
 use leasehold_pages::{
     Block, Button, Cell, FormField, Input, Page, Section, Table, Tone, build_url,
 };
-use leasehold_wire::v1::{self, DiagnosticResult, DiagnosticStepKind};
+use leasehold_wire::v1;
 use tonic::{Code, Status};
 
 use super::{PageContext, or_dash};
@@ -120,8 +120,8 @@ fn changes_table(context: &PageContext, changes: &[v1::DiagnosticChange]) -> Blo
         [
             context.overview.node_name(change.from_node).into(),
             target_name(context, change.to_node).into(),
-            result_cell(change.before()),
-            result_cell(change.now()),
+            diagnostic_result_cell(change.before()),
+            diagnostic_result_cell(change.now()),
             (&change.text).into(),
         ]
     };
@@ -138,21 +138,9 @@ fn step_blocks(
     run: &v1::DiagnosticRun,
     path: &v1::DiagnosticPath,
 ) -> Vec<Block> {
-    let rows = path.steps.iter().map(|step| {
-        let duration = format_us_as_ms(step.took_us).into();
-        [
-            step_label(step.kind()).into(),
-            result_cell(step.result()),
-            duration,
-            or_dash(&context.overview.name_nodes(&step.seen)),
-            or_dash(&context.overview.name_nodes(&step.repair)),
-        ]
-    });
-    let table = Table::new(
-        "steps",
-        &[Text("Step"), Text("Result"), Number("Took"), Text("What was seen"), Text("What to do")],
-        rows,
-    );
+    let mut table = diagnostic_steps_table(path);
+    let repairs = path.steps.iter().map(|step| or_dash(&step.repair));
+    table.insert_column(table.labels().count(), Text("What to do"), repairs);
     let mut blocks =
         vec![Block::text(to_sentence(&describe_path(context, path))), Block::Table(table)];
     // All URLs of the vendor share one cell of the matrix.
@@ -170,33 +158,20 @@ fn step_blocks(
 async fn earlier_runs_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
     let response =
         context.api.diagnostics().list_diagnostics(v1::ListDiagnosticsRequest {}).await?;
-    let rows = response.into_inner().runs.into_iter().map(|run| {
-        let number = run.number.to_string();
-        let link =
-            |field: &str| context.query.url_with(&[(field, &number), ("path", ""), ("cause", "")]);
-        [
-            Cell::from(run.number).with_link(link("run")),
-            context.time_cell(run.unix_ms),
-            or_dash(&run.who),
-            if run.all { "every node" } else { "this node" }.into(),
-            u64::from(run.passed).into(),
-            u64::from(run.warned).into(),
-            u64::from(run.failed).into(),
-            Cell::from(format!("Compare with {number}")).with_link(link("compare")),
-        ]
+    let runs = response.into_inner().runs;
+    let node_name = |id| context.overview.node_name(id);
+    let mut table = diagnostic_runs_table(&runs, |unix_ms| context.time_cell(unix_ms), node_name);
+    let link = |field: &str, run: &v1::DiagnosticRun| {
+        context.query.url_with(&[(field, &run.number.to_string()), ("path", ""), ("cause", "")])
+    };
+    for (row, run) in table.rows.iter_mut().zip(&runs) {
+        row[0] = Cell::from(run.number).with_link(link("run", run));
+    }
+    let comparisons = runs.iter().map(|run| {
+        Cell::from(format!("Compare with {}", run.number)).with_link(link("compare", run))
     });
-    // "Work" is the number of paths that work.
-    let headers = [
-        Text("Run"),
-        Text("Time"),
-        Text("By"),
-        Text("From"),
-        Number("Work"),
-        Number("Warnings"),
-        Number("Failed"),
-        Text("Compare"),
-    ];
-    Ok(vec![Block::Table(Table::new("runs", &headers, rows))])
+    table.insert_column(table.labels().count(), Text("Compare"), comparisons);
+    Ok(vec![Block::Table(table)])
 }
 
 /// The URL of a section of this page, with the same runs and with `fields`.
@@ -234,22 +209,4 @@ fn describe_path(context: &PageContext, path: &v1::DiagnosticPath) -> String {
 
 fn target_name(context: &PageContext, node: u64) -> String {
     if node == VENDOR { "the vendor".to_owned() } else { context.overview.node_name(node) }
-}
-
-fn step_label(kind: DiagnosticStepKind) -> String {
-    diagnostic_step_label(&diagnostic_step_name(kind))
-}
-
-fn result_cell(result: DiagnosticResult) -> Cell {
-    let name = (result != DiagnosticResult::Unspecified).then(|| diagnostic_result_name(result));
-    Cell::from(name).with_tone(result_tone(result))
-}
-
-fn result_tone(result: DiagnosticResult) -> Tone {
-    match result {
-        DiagnosticResult::Passed => Tone::Good,
-        DiagnosticResult::Warned => Tone::Warn,
-        DiagnosticResult::Failed => Tone::Bad,
-        DiagnosticResult::Skipped | DiagnosticResult::Unspecified => Tone::Plain,
-    }
 }
