@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use leasehold_client::connection::Connection;
-use leasehold_display::{new_table, render_table};
+use leasehold_display::Column::Number;
+use leasehold_display::{Cell, format_rows};
 use serde::Serialize;
 
 use super::load::{LoadWorker, require_grant};
@@ -136,15 +137,15 @@ impl Growth {
     /// Returns the result as text for people.
     #[must_use]
     pub fn text(&self) -> String {
-        let headers = ["OUTSTANDING", "µs/CHECKOUT", "RESIDENT MB"];
-        let mut table = new_table(&headers, &headers);
-        for level in &self.levels {
-            table.add_row([
+        let columns = ["Outstanding", "Per checkout", "Resident MB"].map(Number);
+        let rows = self.levels.iter().map(|level| {
+            [
                 level.outstanding.to_string(),
-                format!("{:.2}", level.us_per_checkout),
+                format!("{:.2} µs", level.us_per_checkout),
                 format!("{:.0}", level.resident_mb),
-            ]);
-        }
+            ]
+            .map(Cell::from)
+        });
         format!(
             "build        {}\n\
              measured     calls of {MEASURED_ITEMS} items, one at a time, in plain text\n\
@@ -153,7 +154,7 @@ impl Growth {
             self.build,
             self.bytes_per_checkout,
             if self.is_good() { "pass" } else { "FAIL" },
-            render_table(&table)
+            format_rows(&columns, rows)
         )
     }
 }

@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
-use comfy_table::Table;
-use leasehold_display::{new_table, render_table};
+use leasehold_display::Column::{Number, Text};
+use leasehold_display::{Cell, format_rows};
 use serde::Serialize;
 
 use super::load::LoadMeasurement;
@@ -216,14 +216,14 @@ impl BenchReport {
              measured     {measured_servers}, {}\n\
              runs         {} rounds of {} s each, {} connections, {} cores; clients run on them too\n\
              checkout     each with its check-in; latency is that of the checkout's call\n\
-             CPU µs       of the server, for one item; MAX µs is the longest pause that a call has seen\n\n{}",
+             times        in µs; CPU is the server's, for one item; MAX is the longest pause that a call has seen\n\n{}",
             self.build,
             if self.tls { "over TLS" } else { "in plain text" },
             self.rounds,
             self.seconds_per_run,
             self.connections,
             self.cores,
-            render_table(&self.runs_table()),
+            self.runs_table(),
         );
         if let Some(Latency { p50_us, p90_us, p99_us, max_us, .. }) = self.beside_crowd {
             text += &format!(
@@ -231,25 +231,15 @@ impl BenchReport {
             );
         }
         if !self.targets.is_empty() {
-            text += &format!("\n{}", render_table(&self.targets_table()));
+            text += &format!("\n{}", self.targets_table());
         }
         text
     }
 
-    fn runs_table(&self) -> Table {
-        let numeric_headers = [
-            "AT A TIME",
-            "ITEMS",
-            "CHECKOUTS/S",
-            "CPU µs",
-            "P50 µs",
-            "P90 µs",
-            "P99 µs",
-            "P99.9 µs",
-            "MAX µs",
-        ];
-        let headers = [&["SIDE"][..], &numeric_headers].concat();
-        let mut table = new_table(&headers, &numeric_headers);
+    fn runs_table(&self) -> String {
+        let numbers =
+            ["At a time", "Items", "Checkouts/s", "CPU", "P50", "P90", "P99", "P99.9", "Max"];
+        let mut rows = Vec::new();
         for run in &self.runs {
             for (name, side) in [("node", Some(&run.node)), ("echo", run.echo.as_ref())] {
                 let Some(Side { checkouts_per_s, cpu_us, latency }) = side else { continue };
@@ -263,25 +253,28 @@ impl BenchReport {
                     format_rounded(checkouts_per_s),
                     cpu_us.map_or("-".to_owned(), |us| format!("{us:.1}")),
                 ];
-                table.add_row([&leading_cells[..], &durations].concat());
+                rows.push(Vec::from_iter(
+                    leading_cells.into_iter().chain(durations).map(Cell::from),
+                ));
             }
         }
-        table
+        format_rows(&[&[Text("Side")][..], &numbers.map(Number)].concat(), rows)
     }
 
-    fn targets_table(&self) -> Table {
-        let mut table =
-            new_table(&["FIGURE", "MEASURED", "EXPECTED", "VERDICT", "GOAL"], &["MEASURED"]);
-        for target in &self.targets {
-            table.add_row([
+    fn targets_table(&self) -> String {
+        let columns =
+            [Text("Figure"), Number("Measured"), Text("Expected"), Text("Verdict"), Text("Goal")];
+        let rows = self.targets.iter().map(|target| {
+            [
                 target.what.clone(),
                 format!("{:.2}", target.measured),
                 target.expected.clone(),
                 if target.met { "pass" } else { "FAIL" }.to_owned(),
                 format!("{}: {}", target.goal, if target.goal_met { "met" } else { "missed" }),
-            ]);
-        }
-        table
+            ]
+            .map(Cell::from)
+        });
+        format_rows(&columns, rows)
     }
 }
 

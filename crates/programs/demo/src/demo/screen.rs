@@ -12,7 +12,8 @@ use std::fmt;
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
-use leasehold_display::{new_table, render_table};
+use leasehold_display::Column::{self, MinorNumber, MinorText, Number, Text};
+use leasehold_display::{Cell, format_rows};
 use leasehold_wire::v1;
 
 /// Writes to standard output, or to standard error if standard output is for the result.
@@ -138,7 +139,7 @@ impl Screen {
             return self.note(&format!("{}; {}", headline(frame), sites_in_a_line(frame)));
         }
         let tables = [sites_table(frame), pools_table(frame)]
-            .map(|columns| table(&columns, self.shows_details));
+            .map(|columns| table(columns, self.shows_details));
         let text = format!("{}\n\n{}", headline(frame), tables.join("\n"));
         self.clear()?;
         self.lines_drawn = text.lines().count();
@@ -183,33 +184,27 @@ fn sites_in_a_line(frame: &Frame<'_>) -> String {
     descriptions.collect::<Vec<_>>().join(", ")
 }
 
-/// A column's header and cells. As in the dashboard's tables, `#` marks numbers, and `~` a detail.
-type Column = (&'static str, Vec<String>);
+/// A column and its cells. Minor columns are details.
+type FilledColumn = (Column<'static>, Vec<String>);
 
-fn table(columns: &[Column], shows_details: bool) -> String {
-    let shown: Vec<_> =
-        columns.iter().filter(|(header, _)| shows_details || !header.starts_with('~')).collect();
-    let headers: Vec<_> =
-        shown.iter().map(|(header, _)| header.trim_start_matches(['~', '#'])).collect();
-    let numeric = shown.iter().zip(&headers).filter(|((marked, _), _)| marked.contains('#'));
-    let mut table = new_table(&headers, &numeric.map(|(_, header)| *header).collect::<Vec<_>>());
-    for row in 0..shown.first().map_or(0, |(_, cells)| cells.len()) {
-        table.add_row(shown.iter().map(|(_, cells)| &cells[row]));
-    }
-    render_table(&table)
+fn table(mut columns: Vec<FilledColumn>, shows_details: bool) -> String {
+    columns.retain(|(column, _)| shows_details || !matches!(column, MinorText(_) | MinorNumber(_)));
+    let (columns, cells): (Vec<_>, Vec<_>) = columns.into_iter().unzip();
+    let row = |row: usize| Vec::from_iter(cells.iter().map(|cells| Cell::from(&cells[row])));
+    format_rows(&columns, (0..cells.first().map_or(0, Vec::len)).map(row))
 }
 
-fn sites_table(frame: &Frame<'_>) -> Vec<Column> {
+fn sites_table(frame: &Frame<'_>) -> Vec<FilledColumn> {
     let column = |cell: fn(&SiteRow) -> String| frame.sites.iter().map(cell).collect();
     vec![
-        ("SITE", column(|row| row.site.clone())),
-        ("NODE", column(|row| row.node.clone())),
-        ("STATE", column(|row| row.role.to_string())),
-        ("#SITE'S CALLS", column(|row| row.calls.to_string())),
-        ("#SERVED HERE", column(|row| or_dash(row.checkouts))),
-        ("~#UNITS HELD", column(|row| row.lent.to_string())),
-        ("~#IN USE", column(|row| or_dash(row.in_use))),
-        ("~#FROZEN", column(|row| row.frozen.to_string())),
+        (Text("Site"), column(|row| row.site.clone())),
+        (Text("Node"), column(|row| row.node.clone())),
+        (Text("State"), column(|row| row.role.to_string())),
+        (Number("Site's calls"), column(|row| row.calls.to_string())),
+        (Number("Served here"), column(|row| or_dash(row.checkouts))),
+        (MinorNumber("Units held"), column(|row| row.lent.to_string())),
+        (MinorNumber("In use"), column(|row| or_dash(row.in_use))),
+        (MinorNumber("Frozen"), column(|row| row.frozen.to_string())),
     ]
 }
 
@@ -240,7 +235,7 @@ struct LedgerFeatureTotals {
 
 /// Returns a table with one row per feature. A feature may be in several license sets (bundles of
 /// licenses). The status has one *pool* for each of them, and the row adds these pools up.
-fn pools_table(frame: &Frame<'_>) -> Vec<Column> {
+fn pools_table(frame: &Frame<'_>) -> Vec<FilledColumn> {
     let mut totals_by_feature: BTreeMap<&str, LedgerFeatureTotals> = BTreeMap::new();
     for pool in frame.status.iter().flat_map(|status| &status.pools) {
         let totals = totals_by_feature.entry(&pool.feature).or_default();
@@ -262,15 +257,15 @@ fn pools_table(frame: &Frame<'_>) -> Vec<Column> {
         .iter()
         .map(|(feature, units)| usage_bar(count(frame.in_use, feature), *units));
     vec![
-        ("FEATURE", features().cloned().collect()),
-        ("#ENTITLED", counts(frame.entitled)),
-        ("#IN USE", counts(frame.in_use)),
-        ("#BACKUP", ledger(|totals| totals.backup_in_use.to_string())),
-        ("~#HELD", ledger(|totals| totals.allocated.to_string())),
-        ("~#RESERVE", ledger(|totals| totals.reserve.to_string())),
-        ("#FROZEN", ledger(|totals| totals.frozen.to_string())),
-        ("#DENIED", counts(frame.denied_by_feature)),
-        ("", bars.collect()),
+        (Text("Feature"), features().cloned().collect()),
+        (Number("Entitled"), counts(frame.entitled)),
+        (Number("In use"), counts(frame.in_use)),
+        (Number("Backup"), ledger(|totals| totals.backup_in_use.to_string())),
+        (MinorNumber("Held"), ledger(|totals| totals.allocated.to_string())),
+        (MinorNumber("Reserve"), ledger(|totals| totals.reserve.to_string())),
+        (Number("Frozen"), ledger(|totals| totals.frozen.to_string())),
+        (Number("Denied"), counts(frame.denied_by_feature)),
+        (Text(""), bars.collect()),
     ]
 }
 

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_display::{new_table, render_table};
+use leasehold_display::Column::{Number, Text};
+use leasehold_display::{Cell, format_rows};
 
 use super::{OutageSummary, Summary};
 use crate::demo::draws::free_again_text;
@@ -119,19 +120,18 @@ impl Summary {
     }
 
     fn features_table(&self) -> String {
-        let numeric_headers = ["MOST IN USE", "ENTITLED", "OVER-ISSUED"];
-        let headers = [&["FEATURE"][..], &numeric_headers].concat();
-        let mut table = new_table(&headers, &numeric_headers);
-        for feature_use in &self.features {
-            table.add_row([
+        let columns =
+            [Text("Feature"), Number("Most in use"), Number("Entitled"), Number("Over-issued")];
+        let rows = self.features.iter().map(|feature_use| {
+            [
                 feature_use.feature.clone(),
                 feature_use.most_in_use.to_string(),
                 feature_use.entitled.to_string(),
                 format!("{} ms", feature_use.over_issued_ms),
-            ]);
-        }
-        let rendered = render_table(&table);
-        rendered.lines().map(|line| format!("  {line}\n")).collect()
+            ]
+            .map(Cell::from)
+        });
+        format_rows(&columns, rows).lines().map(|line| format!("  {line}\n")).collect()
     }
 
     pub(super) fn verdict_text(&self) -> String {
