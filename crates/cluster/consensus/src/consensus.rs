@@ -276,6 +276,12 @@ impl Consensus {
         self.inner.machine.read(reader)
     }
 
+    /// The node's name for people, or else its id. Don't call this inside [`Consensus::read`].
+    #[must_use]
+    pub fn node_name(&self, node: NodeId) -> String {
+        self.read(|replica| replica.ledger.node_name(node))
+    }
+
     /// Like [`Consensus::read`], for a `reader` whose time grows with the ledger. It gets a copy, so leases are renewed meanwhile.
     pub fn read_copy<T>(&self, reader: impl FnOnce(&Replica) -> T) -> T {
         reader(&self.read(Replica::clone))

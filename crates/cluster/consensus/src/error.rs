@@ -78,10 +78,11 @@ pub enum UnknownOutcomeCause {
 }
 
 fn describe_leader(leader: Option<&(NodeId, Peer)>) -> String {
-    leader.map_or_else(
-        || ", and no node is known to lead".to_owned(),
-        |(node, peer)| format!("; node {node} at {} does", peer.address),
-    )
+    let Some((node, Peer { name, address, .. })) = leader else {
+        return ", and no node is known to lead".to_owned();
+    };
+    let name = if *name == (*node).into() { node.to_string() } else { name.to_string() };
+    format!("; node {name} at {address} does")
 }
 
 /// Why a cluster could not be bootstrapped on this node.

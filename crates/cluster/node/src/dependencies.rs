@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use leasehold_host::DependencyHealth;
-use leasehold_ledger::id::{NodeId, ShortText};
+use leasehold_ledger::id::ShortText;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Dependency {
@@ -142,13 +142,13 @@ impl Dependencies {
     }
 }
 
-/// A warning for each failure at `node`.
-pub fn warnings(node: NodeId, failures: &DependencyFailures) -> impl Iterator<Item = String> {
+/// A warning for each failure at the node with this name.
+pub fn warnings(node_name: String, failures: &DependencyFailures) -> impl Iterator<Item = String> {
     failures.iter().map(move |(name, cause)| {
         let dependency =
             Dependency::ALL.into_iter().find(|dependency| dependency.name() == name.as_str());
         let symptom = dependency.map_or("has a dependency that fails", Dependency::symptom);
-        format!("node {node} {symptom} ({name}): {cause}")
+        format!("node {node_name} {symptom} ({name}): {cause}")
     })
 }
 
@@ -160,9 +160,11 @@ mod tests {
     fn a_failure_is_a_warning_with_its_node_and_cause_until_it_ends() {
         let dependencies = Dependencies::default();
         let log = dependencies.track(Dependency::Log);
-        let current_warnings = || warnings(NodeId(2), &dependencies.report()).collect::<Vec<_>>();
+        let current_warnings =
+            || warnings("east-2".to_owned(), &dependencies.report()).collect::<Vec<_>>();
         log.set_failure(Some("No space left on device".to_owned()));
-        let full = "node 2 can't write its log to standard error (log): No space left on device";
+        let full =
+            "node east-2 can't write its log to standard error (log): No space left on device";
         assert_eq!(current_warnings(), [full]);
         log.set_failure(None);
         assert_eq!(current_warnings(), [""; 0]);

@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use leasehold_ledger::Ledger;
 use leasehold_ledger::command::{Command, CommandOutcome, CommandRefusal};
 use leasehold_transport::was_never_connected;
 use tokio::time::Instant;
@@ -98,9 +99,18 @@ pub async fn commit_with_retry(
     }
 }
 
+/// The error for an operator. `ledger` has the nodes' names.
 #[must_use]
-pub fn refusal_status(refusal: &CommandRefusal) -> Status {
-    Status::failed_precondition(refusal.to_string())
+pub fn refusal_status(refusal: &CommandRefusal, ledger: &Ledger) -> Status {
+    Status::failed_precondition(refusal.describe(ledger))
+}
+
+impl NodeContext {
+    /// [`refusal_status`] with this node's ledger.
+    #[must_use]
+    pub fn refusal_status(&self, refusal: &CommandRefusal) -> Status {
+        self.consensus.read(|replica| refusal_status(refusal, &replica.ledger))
+    }
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use leasehold_ledger::usage::journal::Journal;
 use tonic::Status;
 
 use crate::actors::node_context::NodeContext;
-use crate::retry::{commit_with_retry, refusal_status};
+use crate::retry::commit_with_retry;
 
 /// After hours without a leader, a journal has thousands of reports, and exceeds gRPC's default limit.
 pub const JOURNAL_BYTES_MAX: usize = 64 << 20;
@@ -52,7 +52,7 @@ pub async fn salvage(
                 let has_diverged = journal.on_refused(number, digest).is_some();
                 refused += if has_diverged { segments_left } else { 0 };
             }
-            Err(refusal) => return Err(refusal_status(&refusal)),
+            Err(refusal) => return Err(context.refusal_status(&refusal)),
             Ok(_) => return Err(Status::internal("the ledger gave another answer")),
         }
     }
@@ -62,7 +62,7 @@ pub async fn salvage(
         let reports = journal.oldest_reports();
         journal.on_reports_counted(&reports);
         let counted = commit_with_retry(context, Command::CountReports { node, reports }).await?;
-        counted.map_err(|refusal| refusal_status(&refusal))?;
+        counted.map_err(|refusal| context.refusal_status(&refusal))?;
     }
     Ok(SalvageOutcome { aggregated: segment_count - refused, refused })
 }
@@ -82,8 +82,9 @@ fn require_salvageable(context: &NodeContext, journal: &Journal) -> Result<(), S
         )));
     }
     if has_live_lease {
+        let name = context.consensus.node_name(node);
         return Err(Status::failed_precondition(format!(
-            "node {node} has a live lease: if the node runs, it adds its usage to the totals \
+            "node {name} has a live lease: if the node runs, it adds its usage to the totals \
              itself; if the node is dead, try again in a moment"
         )));
     }

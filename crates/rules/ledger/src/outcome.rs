@@ -9,8 +9,11 @@
 //! Results are sent between nodes of different versions, and the ledger's digest covers them: add
 //! variants and fields, but never change existing ones.
 
+use std::fmt::Display;
+
 use serde::{Deserialize, Serialize};
 
+use crate::Ledger;
 use crate::cloud::command::CloudRefusal;
 use crate::id::{AllocationId, ClusterId, Epoch, NodeId, ProcessId, SetName, SiteName};
 use crate::record::level::Level;
@@ -103,7 +106,8 @@ pub enum ActionRefusal {
     OldReceiptMayBeValid,
 }
 
-/// Why the ledger refused a whole command.
+/// Why the ledger refused a whole command. It displays nodes by id, for logs. Operators get
+/// [`CommandRefusal::describe`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum CommandRefusal {
     #[error("the cluster has not been founded: run `leasehold cluster init`")]
@@ -127,9 +131,7 @@ pub enum CommandRefusal {
     EpochMismatch { epoch: Epoch, process: ProcessId },
     #[error("epoch {epoch} has ended")]
     LeaseEnded { epoch: Epoch },
-    #[error(
-        "node {node} is fenced, so it gets no lease: `leasehold node unfence {node}` ends the fence"
-    )]
+    #[error("{}", describe_fenced(.node, *.node))]
     Fenced { node: NodeId },
     /// The leader wanted to end a silent node's lease, but a heartbeat has renewed it since.
     #[error("the newest heartbeat applied is not number {seq}")]
@@ -180,10 +182,7 @@ pub enum CommandRefusal {
     #[error("the ledger is at format level {level}, and can only be raised to a higher one")]
     #[serde(rename = "LevelIs")]
     LevelMismatch { level: Level },
-    #[error(
-        "node {node} can apply format levels up to {highest}, and this needs {level}: install a \
-         newer version on it"
-    )]
+    #[error("{}", describe_too_old(.node, *.highest, *.level))]
     TooOld { node: NodeId, highest: Level, level: Level },
     #[error(
         "the timings were changed meanwhile (change {number}): look at them with `leasehold \
@@ -227,10 +226,44 @@ pub enum CommandRefusal {
     SignIn(SignInRefusal),
     #[error(transparent)]
     Tenants(TenantRefusal),
-    #[error("node {node} may still get a lease: fence or remove it first")]
+    #[error("{}", describe_not_fenced(.node))]
     NotFenced { node: NodeId },
     #[error(
         "the cluster has {REVOCATIONS_MAX} revoked certificates: put further ones into a revocation file"
     )]
     TooManyRevocations,
+}
+
+impl CommandRefusal {
+    /// The refusal for an operator, with members by name. A refusal that is about an id keeps the id,
+    /// because an unknown node has no name, and a removed node's name may have passed to another.
+    #[must_use]
+    pub fn describe(&self, ledger: &Ledger) -> String {
+        if let Self::Fenced { node } = *self {
+            describe_fenced(ledger.node_name(node), node)
+        } else if let Self::NotFenced { node } = *self {
+            describe_not_fenced(ledger.node_name(node))
+        } else if let Self::TooOld { node, highest, level } = *self {
+            describe_too_old(ledger.node_name(node), highest, level)
+        } else {
+            self.to_string()
+        }
+    }
+}
+
+fn describe_fenced(name: impl Display, id: NodeId) -> String {
+    format!(
+        "node {name} is fenced, so it gets no lease: `leasehold node unfence {id}` ends the fence"
+    )
+}
+
+fn describe_not_fenced(name: impl Display) -> String {
+    format!("node {name} may still get a lease: fence or remove it first")
+}
+
+fn describe_too_old(name: impl Display, highest: Level, level: Level) -> String {
+    format!(
+        "node {name} can apply format levels up to {highest}, and this needs {level}: install a \
+         newer version on it"
+    )
 }

@@ -270,7 +270,8 @@ impl PeerAuthenticator {
             return Err(("format", Status::invalid_argument(message)));
         }
         if self.is_sealed {
-            let message = format!("node {} is sealed for a recovery", self.local.node);
+            let message =
+                format!("node {} is sealed for a recovery", self.node_name(self.local.node));
             return Err(("sealed", Status::unavailable(message)));
         }
         let role = self.validate_cluster(header, certificate)?;
@@ -344,9 +345,9 @@ impl PeerAuthenticator {
         let LocalNodeIdentity { node, incarnation } = self.local;
         if header.to_node != node.0 {
             let message = format!(
-                "this is node {node}, but the message is for node {}: correct the address of that \
-                 node",
-                header.to_node
+                "this is node {}, but the message is for node {}: correct the address of that node",
+                self.node_name(node),
+                self.node_name(NodeId(header.to_node))
             );
             return Err(("other_node", Status::unavailable(message)));
         }
@@ -373,6 +374,10 @@ impl PeerAuthenticator {
             MemberRecord::Removed => Err(("removed", node_removed_status(from))),
             MemberRecord::Unknown | MemberRecord::Member(_) => Ok(()),
         }
+    }
+
+    fn node_name(&self, node: NodeId) -> String {
+        self.machine.read(|replica| replica.ledger.node_name(node))
     }
 
     /// Whether to log this rejection. Returns `true` once for each sender and reason.

@@ -152,9 +152,9 @@ impl Membership {
                 self.promote(node).await?;
                 let recorded = self.record_event(node, MemberChange::Promoted, order).await;
                 recorded.map_err(|error| {
-                    let reason = error.reason();
+                    let (name, reason) = (self.consensus.node_name(node), error.reason());
                     refused(format!(
-                        "node {node} votes now, but the event log lacks the order: {reason}"
+                        "node {name} votes now, but the event log lacks the order: {reason}"
                     ))
                 })?;
             }
@@ -199,7 +199,8 @@ impl Membership {
         self.transfer_leadership().await;
         if self.consensus.leadership().borrow().is_leader {
             return Err(refused(format!(
-                "node {node} still leads, because no other voter took over"
+                "node {} still leads, because no other voter took over",
+                self.consensus.node_name(node)
             )));
         }
         Ok(true)
@@ -211,7 +212,8 @@ impl Membership {
         if self.consensus.leadership().borrow().is_ready {
             return Ok(());
         }
-        let reason = format!("node {} does not lead, or has only begun to", self.node);
+        let name = self.consensus.node_name(self.node);
+        let reason = format!("node {name} does not lead, or has only begun to");
         Err(MembershipError::NotExecuted { reason })
     }
 
@@ -231,7 +233,7 @@ impl Membership {
         }
         Err(unavailable(format!(
             "node {} was restored, so no node can join before it grants units again",
-            self.node
+            self.consensus.node_name(self.node)
         )))
     }
 
@@ -245,7 +247,8 @@ impl Membership {
             return Err(refused(format!("node {node} is no member: let it join first")));
         }
         if !has_caught_up(&status, node) {
-            return Err(unavailable(format!("node {node} has not caught up with the log yet")));
+            let name = self.consensus.node_name(node);
+            return Err(unavailable(format!("node {name} has not caught up with the log yet")));
         }
         with_change_timeout(self.consensus.promote(node)).await
     }
@@ -258,7 +261,8 @@ impl Membership {
     ) -> Result<(), MembershipError> {
         self.wait_for_quorum_without(node).await?;
         if node == self.node {
-            let reason = format!("node {node} leads, and could not hand leadership over");
+            let name = self.consensus.node_name(node);
+            let reason = format!("node {name} leads, and could not hand leadership over");
             return Err(MembershipError::NotExecuted { reason });
         }
         // Get the node's license usage into the ledger's totals while it is still a member.
@@ -347,10 +351,11 @@ impl Membership {
         }
         let reachable = self.consensus.reachable_nodes();
         let voters = status.voters.keys().map(|voter| (*voter, reachable.contains(voter)));
-        VoterHealth(voters.collect()).check_removal(node).map_err(refused)?;
+        let name = self.consensus.node_name(node);
+        VoterHealth(voters.collect()).check_removal(node, &name).map_err(refused)?;
         if status.voters.keys().all(|voter| *voter == node || self.is_removed(*voter)) {
             return Err(refused(format!(
-                "node {node} is the last voter, because all others are being removed"
+                "node {name} is the last voter, because all others are being removed"
             )));
         }
         Ok(())
@@ -400,8 +405,9 @@ impl Membership {
         if !is_running {
             return Ok(());
         }
+        let name = self.consensus.node_name(node);
         Err(refused(format!(
-            "node {node} is not powered off: it answers the leader. If you mean a node that it has replaced, give \
+            "node {name} is not powered off: it answers the leader. If you mean a node that it has replaced, give \
              that node's id"
         )))
     }
@@ -425,7 +431,9 @@ impl Membership {
             Some(CommandOutcome::Refused(refusal @ CommandRefusal::EpochMismatch { .. })) => {
                 Err(MembershipError::NotExecuted { reason: refusal.to_string() })
             }
-            Some(CommandOutcome::Refused(refusal)) => Err(refused(refusal.to_string())),
+            Some(CommandOutcome::Refused(refusal)) => {
+                Err(refused(self.consensus.read(|replica| refusal.describe(&replica.ledger))))
+            }
             Some(_) => Ok(()),
             None => Err(unavailable("the ledger gave no answer")),
         }

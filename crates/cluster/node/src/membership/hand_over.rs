@@ -64,8 +64,9 @@ impl Membership {
             warnings.extend(history_warning?);
             // A new member that did not answer at first has had time to start.
             if !is_audit_safe && !hand_over_audit(&self.context, leaving).await {
+                let name = self.consensus.node_name(leaving);
                 warnings.push(format!(
-                    "no remaining node has confirmed a copy of the audit trail of node {leaving}: keep \
+                    "no remaining node has confirmed a copy of the audit trail of node {name}: keep \
                      the files audit.log and audit-copies.log in its data directory"
                 ));
             }
@@ -93,6 +94,7 @@ impl Membership {
     /// Waits until remaining members have the history. Returns a warning if they can't get it.
     async fn hand_over_history(&self, leaving: NodeId) -> Result<Option<String>, Status> {
         let started_at = Instant::now();
+        let name = self.consensus.node_name(leaving);
         let mut newest_minute = 0;
         loop {
             let others = self.context.members().into_iter().filter(|node| *node != leaving);
@@ -104,14 +106,14 @@ impl Membership {
                 HistoryVerdict::Wait => tokio::time::sleep(POLL_INTERVAL).await,
                 HistoryVerdict::MayBeLost { gap } => {
                     return Ok(Some(format!(
-                        "{} may be lost with node {leaving}, because no remaining node has confirmed a \
+                        "{} may be lost with node {name}, because no remaining node has confirmed a \
                          complete copy: check `leasehold history`, and keep that node's data directory",
                         describe_gap(gap)
                     )));
                 }
                 HistoryVerdict::StillCopying => {
                     return Err(not_executed(format!(
-                        "node {leaving} was not removed, because the remaining nodes are still copying \
+                        "node {name} was not removed, because the remaining nodes are still copying \
                          the history of use: retry in a minute. To remove the node without that copy, \
                          stop it first"
                     )));

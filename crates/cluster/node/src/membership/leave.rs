@@ -20,7 +20,7 @@ use super::Membership;
 use super::survey::standing_in;
 use crate::peers::{decode, encode};
 use crate::removal_signal::Removal;
-use crate::retry::{commit_with_retry, refusal_status};
+use crate::retry::commit_with_retry;
 use crate::salvage::{parse_journal, salvage};
 
 /// How long a node looks for a member with a leader. A takeover may be just finishing.
@@ -117,7 +117,7 @@ impl Membership {
         });
         for command in confirmations.into_iter().filter(|_| is_removed) {
             let confirmed = commit_with_retry(&self.context, command).await?;
-            confirmed.map_err(|refusal| refusal_status(&refusal))?;
+            confirmed.map_err(|refusal| self.context.refusal_status(&refusal))?;
         }
         let taken = self.take_journal(node, &request.journal).await;
         let usage_refusal = match taken.and_then(|()| self.require_totals(&request)) {

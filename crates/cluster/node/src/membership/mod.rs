@@ -280,8 +280,9 @@ impl Membership {
     ) -> Result<SupportedLevels, MembershipError> {
         let address = &peer.address;
         let unreachable = |reason: String| {
+            let name = self.consensus.node_name(node);
             refused(format!(
-                "the peer_address {address} of node {node} can't be reached from here: {reason}"
+                "the peer_address {address} of node {name} can't be reached from here: {reason}"
             ))
         };
         let retry_until = Instant::now() + CALL_BACK_TIMEOUT;
@@ -304,7 +305,8 @@ impl Membership {
         let callee =
             response.map_err(|status| unreachable(status.message().to_owned()))?.into_inner();
         if callee.node_id != node.0 {
-            return Err(unreachable(format!("node {} answers there", callee.node_id)));
+            let other = self.consensus.node_name(NodeId(callee.node_id));
+            return Err(unreachable(format!("node {other} answers there")));
         }
         if !callee.is_meant {
             return Err(unreachable(

@@ -98,8 +98,9 @@ impl Membership {
         match voters.find(|(node, voter)| !reachable.contains(node) && !is_listed(voter)) {
             Some((node, Peer { address, .. })) => Err(MembershipError::NotExecuted {
                 reason: format!(
-                    "node {node} at {address} does not answer, and is not in cluster.members: start it, or \
-                     run `leasehold node remove {node}`"
+                    "node {} at {address} does not answer, and is not in cluster.members: start it, or \
+                     run `leasehold node remove {node}`",
+                    self.consensus.node_name(node)
                 ),
             }),
             None => Ok(()),

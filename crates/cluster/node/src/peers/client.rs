@@ -542,7 +542,11 @@ impl Peers {
         // A general channel runs on the main runtime, whichever thread creates it.
         let _runtime = (lane == PeerLane::General).then(|| self.runtime.enter());
         let channel = self.dialer.channel(&address, self.consensus.expected_peer(Some(node)));
-        let channel = channel.map_err(|source| PeerError::InvalidAddress { node, source })?;
+        let channel = channel.map_err(|source| PeerError::InvalidAddress {
+            node,
+            address: address.clone(),
+            source,
+        })?;
         channels.insert((node, lane), (address, channel.clone()));
         Ok(channel)
     }

@@ -13,8 +13,10 @@ pub enum PeerError {
     UnknownNode { node: NodeId },
     #[error("this node belongs to no cluster yet")]
     NoCluster,
-    #[error("the address of node {node} can't be used")]
-    InvalidAddress { node: NodeId, source: tonic::transport::Error },
+    #[error(
+        "the peer address {address} can't be used: run `leasehold node set-address {node} HOST:PORT`"
+    )]
+    InvalidAddress { node: NodeId, address: String, source: tonic::transport::Error },
     #[error("node {node}: {}", .status.message())]
     Call { node: NodeId, status: Status },
 }

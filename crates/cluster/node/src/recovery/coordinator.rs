@@ -49,20 +49,31 @@ pub trait SurvivorLink {
 }
 
 #[derive(Debug, thiserror::Error)]
+#[error("{}", self.describe(|node| node.to_string()))]
 pub enum CoordinatorError {
-    #[error(transparent)]
-    Refused(#[from] RecoveryRefusal),
-    #[error("node {node}: {}", .status.message())]
+    Refused(RecoveryRefusal),
     Failed { node: NodeId, status: Status },
-    #[error(
-        "the recovery is not finished, because of node {node}: {reason}. Run the same command again. \
-         If that node is lost too, add it to --lost"
-    )]
     Unfinished { node: NodeId, reason: String },
-    #[error(
-        "the recovery now has to be a rebuild: run the command with --dry-run, and decide again"
-    )]
     NeedsRebuild,
+}
+
+impl CoordinatorError {
+    /// The error for an operator. `name` gives a node's name, or else its id.
+    #[must_use]
+    pub fn describe(&self, name: impl Fn(NodeId) -> String) -> String {
+        match self {
+            Self::Refused(refusal) => refusal.describe(name),
+            Self::Failed { node, status } => format!("node {}: {}", name(*node), status.message()),
+            Self::Unfinished { node, reason } => format!(
+                "the recovery is not finished, because of node {}: {reason}. Run the same command \
+                 again. If that node is lost too, add it to --lost",
+                name(*node)
+            ),
+            Self::NeedsRebuild => "the recovery now has to be a rebuild: run the command with \
+                 --dry-run, and decide again"
+                .to_owned(),
+        }
+    }
 }
 
 /// Inspects all survivors, and plans the recovery. It changes nothing.
@@ -75,7 +86,7 @@ pub async fn inspect_and_plan(
     request: &RecoveryRequest,
 ) -> Result<RecoveryPlan, CoordinatorError> {
     let states = call_all(survivors.iter().copied(), |node| link.inspect(node, request)).await?;
-    Ok(plan(request, &states, &link.inspect_others().await)?)
+    plan(request, &states, &link.inspect_others().await).map_err(CoordinatorError::Refused)
 }
 
 /// Takes the survivors through the recovery, and returns when they all have a leader. It rebuilds
@@ -124,7 +135,7 @@ async fn run_round(
 ) -> Result<RecoveryStep, CoordinatorError> {
     let states = call_all(survivors.iter().copied(), |node| link.inspect(node, asked)).await?;
     let RecoveryPlan { mode, step, frees_unlimited, .. } =
-        plan(request, &states, &link.inspect_others().await)?;
+        plan(request, &states, &link.inspect_others().await).map_err(CoordinatorError::Refused)?;
     if mode != RecoveryMode::Takeover && !request.wants_rebuild {
         return Err(CoordinatorError::NeedsRebuild);
     }

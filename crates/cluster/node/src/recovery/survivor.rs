@@ -36,7 +36,8 @@ impl Survivor {
         let (cluster, generation) = self.require_member()?;
         if consensus.read(|replica| replica.divergence_detector.is_diverged(*node)) {
             return Err(Status::failed_precondition(format!(
-                "the ledger of node {node} differs from the others': stop the node, and add it to --lost"
+                "the ledger of node {} differs from the others': stop the node, and add it to --lost",
+                self.name()
             )));
         }
         let lost_that_answer = self.find_answering(&request.lost).await;
@@ -77,7 +78,7 @@ impl Survivor {
     /// # Errors
     /// The node has a leader or another generation, or its disk can't be written.
     pub async fn seal(&self, recovery: RecoveryId, order: OperatorOrder) -> Result<(), Status> {
-        let Membership { node, context, directory, .. } = &self.membership;
+        let Membership { context, directory, .. } = &self.membership;
         let (_, generation) = self.require_member()?;
         let mut directory = directory.lock().await;
         let earlier = self.current_seal(&*directory)?;
@@ -88,7 +89,8 @@ impl Survivor {
             || context.leader_with_quorum().await.is_some()
         {
             return Err(Status::unavailable(format!(
-                "node {node} has changed since it was inspected"
+                "node {} has changed since it was inspected",
+                self.name()
             )));
         }
         let last_entry = self.read_log_end()?.last_entry;
@@ -157,7 +159,10 @@ impl Survivor {
             || !is_among_survivors(&choice.chosen)
             || !(1..=TERM_STEP_MAX).contains(&choice.term.saturating_sub(term))
         {
-            return Err(Status::invalid_argument(format!("the choice does not fit node {node}")));
+            return Err(Status::invalid_argument(format!(
+                "the choice does not fit node {}",
+                self.name()
+            )));
         }
         if choice.mode == RecoveryMode::Takeover {
             // The next process then grants idle unlimited units at once. After an error, it waits.
@@ -201,10 +206,9 @@ impl Survivor {
         directory: &dyn MembershipStore,
         recovery: &RecoveryId,
     ) -> Result<Seal, Status> {
-        let node = self.membership.node;
         let seal = self.current_seal(directory)?.filter(|seal| seal.recovery == *recovery);
         seal.ok_or_else(|| {
-            Status::unavailable(format!("node {node} is not sealed for this recovery"))
+            Status::unavailable(format!("node {} is not sealed for this recovery", self.name()))
         })
     }
 
@@ -240,7 +244,7 @@ impl Survivor {
     /// The seal that this process has started with. A newer one has not taken effect yet.
     fn current_seal(&self, directory: &dyn MembershipStore) -> Result<Option<Seal>, Status> {
         if self.membership.restart.is_cancelled() {
-            return Err(Status::unavailable(format!("node {} restarts", self.membership.node)));
+            return Err(Status::unavailable(format!("node {} restarts", self.name())));
         }
         read_seal(directory).map_err(|error| Status::internal(error.to_string()))
     }
@@ -252,6 +256,10 @@ impl Survivor {
                 "node {node} has no data of a cluster, so it is no survivor: add it to --lost"
             ))
         })
+    }
+
+    fn name(&self) -> String {
+        self.membership.consensus.node_name(self.membership.node)
     }
 
     fn read_log_end(&self) -> Result<LogEnd, Status> {

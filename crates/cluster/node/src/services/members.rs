@@ -177,9 +177,9 @@ impl MembershipRpc for MembershipService {
         let max_level = consensus.read(|replica| replica.supported_levels.highest);
         let is_too_high = |command: &Command| matches!(command, Command::RaiseLevel { to, .. } if *to > max_level);
         if commands.iter().any(is_too_high) {
-            let node = self.peers.context.node;
+            let name = consensus.node_name(self.peers.context.node);
             return Err(Status::failed_precondition(format!(
-                "node {node} leads, and supports format level {max_level} at most: upgrade it first"
+                "node {name} leads, and supports format level {max_level} at most: upgrade it first"
             )));
         }
         let outcomes = self.peers.context.proposals.propose(commands).await;

@@ -63,7 +63,8 @@ impl PeerService {
         if !self.context.consensus.has_left(from) {
             // The ledger has removed the sender, but Raft's membership still has it. If it were
             // told now, it would exit. But Raft may need its acknowledgment to commit the removal.
-            return Err(Status::unavailable(format!("node {from} is being removed")));
+            let name = self.context.consensus.node_name(from);
+            return Err(Status::unavailable(format!("node {name} is being removed")));
         }
         Err(node_removed_status(from))
     }

@@ -52,7 +52,7 @@ pub(crate) async fn commit_order(
 ) -> Result<CommandOutcome, Status> {
     commit_with_retry(context, with_order(order, command))
         .await?
-        .map_err(|refusal| refusal_status(&refusal))
+        .map_err(|refusal| context.refusal_status(&refusal))
 }
 
 /// Like [`commit_order`], but a repeated order does nothing. Returns whether it was in force already. This node's
@@ -72,7 +72,7 @@ pub(crate) async fn carry_out(
         Ok(_) => Ok(false),
         // Another operator was faster.
         Err(_) if holds() => Ok(true),
-        Err(refusal) => Err(refusal_status(&refusal)),
+        Err(refusal) => Err(context.refusal_status(&refusal)),
     }
 }
 

@@ -17,6 +17,7 @@ use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
+use super::members::node_name;
 use super::print::{Code, Effect, print_notice, print_risks, write_stdout};
 use super::recover::{LongestCheckout, rebuild_statement, require_confirmation};
 use super::strangers::OtherMachines;
@@ -234,7 +235,7 @@ impl BackupSummary {
             self.format_level,
             format_time(self.state_unix_ms),
             format_duration(ms_since(self.state_unix_ms)),
-            self.saved_by_node,
+            node_name(self.saved_by_node),
         )
     }
 }

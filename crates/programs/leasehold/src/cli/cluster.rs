@@ -9,7 +9,8 @@ use std::fmt::Write;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use leasehold_display::{format_duration, new_table, render_table};
+use leasehold_display::Column::{Number, Text};
+use leasehold_display::{Cell, format_duration, format_rows};
 use leasehold_server::config::read_vendor_key;
 use leasehold_transport::ProgressChannel;
 use leasehold_types::entitlement::key_id;
@@ -402,13 +403,13 @@ impl From<v1::ShowLevelResponse> for ClusterLevel {
 }
 
 fn level_text(cluster: &ClusterLevel) -> String {
-    let mut nodes = new_table(&["NODE", "VERSION", "HIGHEST LEVEL"], &["HIGHEST LEVEL"]);
-    for node in &cluster.nodes {
-        nodes.add_row([node_name(node.node), node.version.clone(), node.highest.to_string()]);
-    }
+    let rows = cluster.nodes.iter().map(|node| {
+        [node_name(node.node), node.version.clone(), node.highest.to_string()].map(Cell::from)
+    });
+    let nodes = format_rows(&[Text("Node"), Text("Version"), Number("Highest level")], rows);
     let level = cluster.level;
     let forecast = level_forecast_text(cluster);
-    format!("The cluster's format level is {level}. {forecast}\n\n{}", render_table(&nodes))
+    format!("The cluster's format level is {level}. {forecast}\n\n{nodes}")
 }
 
 /// Returns a sentence about whether the level rises, and when.
@@ -418,7 +419,8 @@ fn level_forecast_text(cluster: &ClusterLevel) -> String {
         return "No node supports a higher one.".to_owned();
     }
     if let Some(outdated) = cluster.nodes.iter().find(|node| !supports_higher_level(node)) {
-        return format!("It can't rise before node {} is upgraded, or removed.", outdated.node);
+        let name = node_name(outdated.node);
+        return format!("It can't rise before node {name} is upgraded, or removed.");
     }
     let when = cluster.rises_in_ms.map_or_else(
         || "a day after the last node was upgraded; the leader knows when".to_owned(),

@@ -14,6 +14,7 @@ use leasehold_wire::v1::preview_change_request::Change;
 use serde::Serialize;
 
 use super::admin::{AdminOptions, BOOTSTRAP_TIMEOUT};
+use super::members::node_name;
 use super::print::{Code, Effect, print_risks};
 use super::strangers::{self, OtherMachines};
 use super::{AdminTarget, Failure, Output, preview, status};
@@ -268,7 +269,10 @@ pub(super) async fn require_no_answer(
         ),
         None => format!("Turn it off first, or leave out {option}"),
     };
-    Err(Failure::failed(format!("node {node} is not powered off: it answers. {remedy}")))
+    Err(Failure::failed(format!(
+        "node {} is not powered off: it answers. {remedy}",
+        node_name(node)
+    )))
 }
 
 impl MemberOptions {
@@ -363,7 +367,7 @@ fn print_change(
     let change = changes[usize::from(was_so)];
     let unchanged = if was_so && changes[0] == change { " already: unchanged" } else { "" };
     output.print_change(Effect::of(!was_so), &NodeChangeOutput { node, change }, |_| {
-        format!("node {node} {change}{unchanged}\n")
+        format!("node {} {change}{unchanged}\n", node_name(node))
     })
 }
 

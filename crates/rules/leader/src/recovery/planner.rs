@@ -62,60 +62,94 @@ pub enum RecoveryStep {
 
 /// Why these nodes must not be recovered.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.describe(|node| node.to_string()))]
 pub enum RecoveryRefusal {
-    #[error("no node is left: restore a backup with `leasehold backup restore`")]
     NoSurvivors,
-    #[error(
-        "nodes {one} and {other} belong to different clusters, or were recovered separately: stop \
-         one of them, and name it in --lost"
-    )]
     Strangers { one: NodeId, other: NodeId },
-    #[error("node {node} is in --lost, but was never a member: see `leasehold node list`")]
     UnknownNode { node: NodeId },
-    #[error(
-        "node {node} is a member, and does not answer. If it runs, add its address to --admin. \
-         Otherwise add it to --lost"
-    )]
     Forgotten { node: NodeId },
-    #[error("node {node} is no member by the log of node {by}: stop it, and add it to --lost")]
     NotAMember { node: NodeId, by: NodeId },
-    #[error(
-        "node {node} is in contact with a leader, so the cluster has a quorum: remove the nodes that \
-         are lost with `leasehold node remove`"
-    )]
     HasLeader { node: NodeId },
-    #[error(
-        "node {sealed} is sealed, but node {node} has a leader again, so no recovery is needed. A seal \
-         is never undone: run `leasehold node remove {sealed}` at node {node}, and let that machine \
-         join under a new id"
-    )]
     SealedForGood { sealed: NodeId, node: NodeId },
-    #[error("the recovery was begun as {}, and can't be changed: give the same options", describe_mode(*.mode))]
     OtherMode { mode: RecoveryMode },
-    #[error(
-        "node {lost} is in --lost, but answers node {node}: leave it out of --lost, or stop it"
-    )]
     LostNodeAnswers { lost: NodeId, node: NodeId },
-    #[error(
-        "the survivors are a quorum, so they need no recovery: `leasehold doctor` shows why they \
-         don't reach each other"
-    )]
     SurvivorsAreQuorum,
-    #[error(
-        "node {node} is not lost: it runs, and has a leader. So the cluster has a quorum, and only the \
-         survivors are cut off. Repair the network, or remove them with `leasehold node remove` at node {node}"
-    )]
     OthersHaveQuorum { node: NodeId },
-    #[error(
-        "node {node} is not lost: it takes part in another recovery, and two clusters would grant the same \
-         units. Continue with that one. If both sides are sealed, first stop the nodes of one for good"
-    )]
     OthersHaveRecovered { node: NodeId },
-    #[error(
-        "node {node} is not lost: it answers, and a rebuild needs all other nodes to be off. Repair the \
-         network between the nodes, or stop node {node} for good"
-    )]
     OtherNodeRuns { node: NodeId },
+}
+
+impl RecoveryRefusal {
+    /// The refusal for an operator. `name` gives a node's name, or else its id.
+    #[must_use]
+    pub fn describe(&self, name: impl Fn(NodeId) -> String) -> String {
+        let named = |node| format!("node {}", name(node));
+        match *self {
+            Self::NoSurvivors => {
+                "no node is left: restore a backup with `leasehold backup restore`".to_owned()
+            }
+            Self::Strangers { one, other } => format!(
+                "nodes {} and {} belong to different clusters, or were recovered separately: stop \
+                 one of them, and name it in --lost",
+                name(one),
+                name(other)
+            ),
+            Self::UnknownNode { node } => {
+                format!(
+                    "node {node} is in --lost, but was never a member: see `leasehold node list`"
+                )
+            }
+            Self::Forgotten { node } => {
+                named(node)
+                    + " is a member, and does not answer. If it runs, add its address to --admin. \
+                   Otherwise add it to --lost"
+            }
+            Self::NotAMember { node, by } => format!(
+                "{} is no member by the log of {}: stop it, and add it to --lost",
+                named(node),
+                named(by)
+            ),
+            Self::HasLeader { node } => {
+                named(node)
+                    + " is in contact with a leader, so the cluster has a quorum: remove the nodes that \
+                   are lost with `leasehold node remove`"
+            }
+            Self::SealedForGood { sealed, node } => format!(
+                "{0} is sealed, but {1} has a leader again, so no recovery is needed. A seal is never \
+                 undone: run `leasehold node remove {sealed}` at {1}, and let that machine join \
+                 under a new id",
+                named(sealed),
+                named(node)
+            ),
+            Self::OtherMode { mode } => format!(
+                "the recovery was begun as {}, and can't be changed: give the same options",
+                describe_mode(mode)
+            ),
+            Self::LostNodeAnswers { lost, node } => format!(
+                "{} is in --lost, but answers {}: leave it out of --lost, or stop it",
+                named(lost),
+                named(node)
+            ),
+            Self::SurvivorsAreQuorum => "the survivors are a quorum, so they need no recovery: \
+                 `leasehold doctor` shows why they don't reach each other"
+                .to_owned(),
+            Self::OthersHaveQuorum { node } => format!(
+                "{0} is not lost: it runs, and has a leader. So the cluster has a quorum, and only the \
+                 survivors are cut off. Repair the network, or remove them with `leasehold node remove` at {0}",
+                named(node)
+            ),
+            Self::OthersHaveRecovered { node } => {
+                named(node)
+                    + " is not lost: it takes part in another recovery, and two clusters would grant the same \
+                   units. Continue with that one. If both sides are sealed, first stop the nodes of one for good"
+            }
+            Self::OtherNodeRuns { node } => format!(
+                "{0} is not lost: it answers, and a rebuild needs all other nodes to be off. Repair the \
+                 network between the nodes, or stop {0} for good",
+                named(node)
+            ),
+        }
+    }
 }
 
 fn describe_mode(mode: RecoveryMode) -> String {

@@ -233,3 +233,11 @@ fn unlimited_units_stay_with_lost_nodes_until_a_takeover_turns_into_a_rebuild() 
     let rebuild = cluster.plan().unwrap();
     assert_eq!((rebuild.frees_unlimited, rebuild.lost_holders), (true, ids(&[])));
 }
+
+#[test]
+fn a_refusal_names_nodes_and_keeps_their_ids_in_commands() {
+    let refusal = RecoveryRefusal::SealedForGood { sealed: NodeId(1), node: NodeId(2) };
+    let text = refusal.describe(|node| format!("east-{node}"));
+    assert!(text.starts_with("node east-1 is sealed, but node east-2 has a leader"), "{text}");
+    assert!(text.contains("run `leasehold node remove 1` at node east-2"), "{text}");
+}

@@ -193,6 +193,24 @@ fn a_reclaim_or_hand_over_with_one_invalid_line_moves_no_line() {
     }
 }
 
+#[test]
+fn a_refusal_names_a_member_for_operators_and_keeps_its_id_in_commands() {
+    let mut ledger = bootstrapped_ledger(&[], Vec::new());
+    let (node, site, name) = (NodeId(1), "east".parse().unwrap(), "east-1".parse().unwrap());
+    apply_ok(&mut ledger, &Command::Admit { node, site, name });
+    let rows = [
+        (CommandRefusal::Fenced { node }, "node east-1 is fenced"),
+        (CommandRefusal::Fenced { node }, "`leasehold node unfence 1`"),
+        (CommandRefusal::NotFenced { node }, "node east-1 may still get a lease"),
+        (too_old(0, 1), "node east-1 can apply"),
+        (CommandRefusal::NotFenced { node: NodeId(2) }, "node 2 may still get a lease"),
+    ];
+    for (refusal, expected) in rows {
+        let text = refusal.describe(&ledger);
+        assert!(text.contains(expected), "{text}");
+    }
+}
+
 /// The number of variants of [`CommandRefusal`] without `Closed`, `NotFenced`, `SignIn` and `Tenants`.
 const REFUSAL_COUNT: usize = 33;
 /// The number of variants of [`ActionRefusal`] without `Isolated`, which the tests in `autonomy`

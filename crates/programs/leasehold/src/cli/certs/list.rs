@@ -1,7 +1,8 @@
 //! `leasehold certs list`: the certificates of engines and people that the nodes have seen.
 
 use clap::Args;
-use leasehold_display::{format_timestamp, new_table, render_table};
+use leasehold_display::Column::{Number, Text};
+use leasehold_display::{Cell, format_rows, format_timestamp};
 use leasehold_wire::v1;
 use serde::Serialize;
 
@@ -76,22 +77,26 @@ impl CertificatesOutput {
         if self.certificates.is_empty() {
             return "the nodes have seen no client certificate\n".to_owned();
         }
-        let columns = ["ID", "NAME", "ROLE", "ENDS", "LAST USE", "CONNECTIONS", "STATE"];
-        let mut table = new_table(&columns, &["CONNECTIONS"]);
-        for row in &self.certificates {
-            let roles = non_empty(row.roles.join(","));
-            let [name, roles, ends, last_use] = [&row.name, &roles, &row.ends, &row.last_use]
-                .map(|cell| cell.as_deref().unwrap_or("-"));
-            table.add_row([
-                &row.id,
-                name,
-                roles,
-                ends,
-                last_use,
-                &row.connections.to_string(),
-                &row.state.replace('_', " "),
-            ]);
-        }
-        render_table(&table)
+        let columns = [
+            Text("Id"),
+            Text("Name"),
+            Text("Role"),
+            Text("Ends"),
+            Text("Last use"),
+            Number("Connections"),
+            Text("State"),
+        ];
+        let rows = self.certificates.iter().map(|row| {
+            [
+                Cell::from(&row.id),
+                row.name.as_ref().into(),
+                non_empty(row.roles.join(",")).into(),
+                row.ends.as_ref().into(),
+                row.last_use.as_ref().into(),
+                row.connections.to_string().into(),
+                row.state.replace('_', " ").into(),
+            ]
+        });
+        format_rows(&columns, rows)
     }
 }

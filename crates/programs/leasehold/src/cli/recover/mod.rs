@@ -22,6 +22,7 @@ use tonic::Status;
 
 use self::lost_nodes::{GONE_STATEMENT, Informant};
 use super::admin::AdminOptions;
+use super::members::node_name;
 use super::node::NodeArgument;
 use super::print::{Code, Effect, print_notice};
 use super::serve::parse_checkout_lifetime;
@@ -280,15 +281,15 @@ async fn find_nodes(
     other_addresses.extend(lost.map(|(_, address)| address));
     let answers = connection.ask_each(announced.values(), ask).await?;
     for ((id, address), (target, answer)) in announced.into_iter().zip(answers) {
-        let node = NodeId(id);
+        let (node, name) = (NodeId(id), node_name(id));
         // The planner names each member that is neither found nor lost.
         match answer {
             Ok(state) if state.node_id == node.0 => drop(survivors.insert(node, target)),
             Ok(state) => print_notice(
                 Code::Risk,
-                &format!("node {node}: node {} answers at {address}", state.node_id),
+                &format!("node {name}: node {} answers at {address}", node_name(state.node_id)),
             ),
-            Err(refusal) => print_notice(Code::Risk, &format!("node {node}: {refusal}")),
+            Err(refusal) => print_notice(Code::Risk, &format!("node {name}: {refusal}")),
         }
     }
     let other_addresses = Mutex::new(other_addresses);
@@ -324,11 +325,12 @@ async fn identify(
 }
 
 fn to_failure(error: CoordinatorError) -> Failure {
+    let message = error.describe(|node| node_name(node.0));
     match error {
-        CoordinatorError::Unfinished { .. } => Failure::unreachable(error.to_string()),
+        CoordinatorError::Unfinished { .. } => Failure::unreachable(message),
         CoordinatorError::Refused(_)
         | CoordinatorError::Failed { .. }
-        | CoordinatorError::NeedsRebuild => Failure::failed(error.to_string()),
+        | CoordinatorError::NeedsRebuild => Failure::failed(message),
     }
 }
 
@@ -406,7 +408,7 @@ impl RecoveryOutput {
     fn format_nodes(&self, nodes: &BTreeSet<NodeId>) -> String {
         format_list(nodes.iter().map(|node| match self.names.get(node) {
             Some(name) => format!("node {name} (id {node})"),
-            None => format!("node {node}"),
+            None => format!("node {}", node_name(node.0)),
         }))
     }
 
@@ -417,7 +419,7 @@ impl RecoveryOutput {
             self.cluster,
             self.mode,
             self.format_nodes(&self.survivors),
-            self.chosen,
+            node_name(self.chosen.0),
             self.format_nodes(&self.lost),
             self.wait_text(),
             self.statement
@@ -488,7 +490,7 @@ impl SurvivorLink for AdminLink {
         if state.node_id != node.0 {
             return Err(Status::failed_precondition(format!(
                 "node {} answers at {}: give each survivor's own address, and not a load balancer",
-                state.node_id,
+                node_name(state.node_id),
                 target.address()
             )));
         }
