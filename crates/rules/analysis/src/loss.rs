@@ -94,15 +94,15 @@ impl VoterHealth {
 
     /// # Errors
     /// Without `node`, no further change could be committed. The error says why.
-    pub fn check_removal(&self, node: NodeId) -> Result<(), String> {
+    pub fn check_removal(&self, node: NodeId, name: &str) -> Result<(), String> {
         let remaining = self.clone().after_removal(|voter| voter == node);
         if !self.0.contains_key(&node) || remaining.has_quorum() {
             return Ok(());
         }
         Err(match (remaining.reachable_count(), remaining.0.len()) {
-            (_, 0) => format!("node {node} is the last voter: stop it instead"),
+            (_, 0) => format!("node {name} is the last voter: stop it instead"),
             (up, count) => format!(
-                "without node {node} only {up} of {count} voters would be up: start or remove those that are down first"
+                "without node {name} only {up} of {count} voters would be up: start or remove those that are down first"
             ),
         })
     }

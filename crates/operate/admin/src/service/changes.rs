@@ -107,5 +107,5 @@ pub(super) fn require_known(ledger: &Ledger, part: &FailureDomain) -> Result<(),
         }
         FailureDomain::Site(_) | FailureDomain::Node(_) => return Ok(()),
     };
-    Err(refusal_status(&refusal))
+    Err(refusal_status(&refusal, ledger))
 }

@@ -31,9 +31,7 @@ use tonic::{Request, Response, Status};
 
 use crate::service::changes;
 use crate::service::not_bootstrapped;
-use crate::service::orders::{
-    carry_out, commit_with_retry, parse_order, refusal_status, wait_until_applied,
-};
+use crate::service::orders::{carry_out, commit_with_retry, parse_order, wait_until_applied};
 use crate::service::usage::ledger_with_journals;
 use crate::service::vendor_file::to_utf8;
 
@@ -246,7 +244,7 @@ impl CloudService {
     /// Commits a command that is not attributed to an operator.
     async fn propose(&self, command: CloudCommand) -> Result<(), Status> {
         let outcome = commit_with_retry(&self.context, Command::Cloud(command)).await?;
-        outcome.map(drop).map_err(|refusal| refusal_status(&refusal))
+        outcome.map(drop).map_err(|refusal| self.context.refusal_status(&refusal))
     }
 }
 

@@ -71,7 +71,7 @@ use leasehold_types::limits::TRUSTED_KEYS_MAX;
 use leasehold_wire::v1::admin_server::Admin;
 use leasehold_wire::v1::preview_change_request::Change;
 use leasehold_wire::{parse_field, v1};
-use orders::{carry_out, commit_with_retry, parse_order, refusal_status, wait_until_applied};
+use orders::{carry_out, commit_with_retry, parse_order, wait_until_applied};
 use preview::Trial;
 use status::StatusSources;
 use tokio::sync::mpsc;
@@ -423,7 +423,7 @@ impl Admin for AdminService {
             let previous_level = consensus.read(|replica| replica.ledger.level());
             commit_with_retry(&self.context, raise)
                 .await?
-                .map_err(|refusal| refusal_status(&refusal))?;
+                .map_err(|refusal| self.context.refusal_status(&refusal))?;
             wait_until_applied(consensus, |ledger| ledger.level() > previous_level).await;
         }
         Ok(Response::new(v1::RaiseLevelResponse { was_so: is_unchanged }))

@@ -48,10 +48,12 @@ impl Trial {
                 continue;
             }
             if let Command::Remove { node } = command {
-                voters.check_removal(*node).map_err(Status::failed_precondition)?;
+                voters
+                    .check_removal(*node, &before.node_name(*node))
+                    .map_err(Status::failed_precondition)?;
             }
-            after =
-                preview::dry_run(&after, command).map_err(|refusal| refusal_status(&refusal))?;
+            after = preview::dry_run(&after, command)
+                .map_err(|refusal| refusal_status(&refusal, &before))?;
             was_so = false;
         }
         Ok(Self { before, after, voters, was_so })

@@ -181,22 +181,26 @@ pub(super) fn describe_upcoming_expiry(
 
 /// Warnings about the dependencies, such as DNS, that fail at `node`.
 pub(crate) fn failing_dependencies(
+    ledger: &Ledger,
     node: NodeId,
     failures: &DependencyFailures,
 ) -> impl Iterator<Item = Warning> {
-    let texts = dependencies::warnings(node, failures);
+    let texts = dependencies::warnings(ledger.node_name(node), failures);
     texts.map(move |text| Warning::new(WarningKind::Dependency, text).about(node))
 }
 
 /// Warnings about failing dependencies that nodes other than `local_node` have
 /// reported.
 pub(crate) fn dependencies_of_others(
+    ledger: &Ledger,
     local_node: NodeId,
     reports: &BTreeMap<NodeId, &GrantorReport>,
 ) -> Vec<Warning> {
     let others = reports.iter().filter(|(node, _)| **node != local_node);
     others
-        .flat_map(|(node, report)| failing_dependencies(*node, &report.failing_dependencies))
+        .flat_map(|(node, report)| {
+            failing_dependencies(ledger, *node, &report.failing_dependencies)
+        })
         .collect()
 }
 

@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 use super::link_rate::LinkRateLimiter;
-use crate::service::orders::{commit_with_retry, refusal_status, wait_until_applied_for};
+use crate::service::orders::{commit_with_retry, wait_until_applied_for};
 
 /// How long a request waits for the replica. That covers the reconnect of a restarted node.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -298,7 +298,7 @@ impl LedgerSessions {
 
     async fn commit(&self, command: SignInCommand) -> Result<(), Status> {
         let outcome = commit_with_retry(&self.context, Command::SignIn(command)).await?;
-        outcome.map(drop).map_err(|refusal| refusal_status(&refusal))
+        outcome.map(drop).map_err(|refusal| self.context.refusal_status(&refusal))
     }
 
     async fn wait_until(&self, condition: impl Fn(&Ledger) -> bool) {

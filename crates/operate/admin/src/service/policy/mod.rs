@@ -193,8 +193,8 @@ impl PolicyService {
             let before = Arc::clone(ledger.policy());
             let revision = before.revision();
             let command = Command::Tenants(TenantCommand::SetPolicy { after: revision, policy });
-            let changed =
-                preview::dry_run(&ledger, &command).map_err(|refusal| refusal_status(&refusal))?;
+            let changed = preview::dry_run(&ledger, &command)
+                .map_err(|refusal| refusal_status(&refusal, &ledger))?;
 
             let changes = render::differences(&before.to_policy(), &changed.policy().to_policy());
             if let Some(expected) = expected
@@ -219,7 +219,7 @@ impl PolicyService {
         let probe = TenantCommand::SetPolicy { after: u64::MAX, policy: Policy::default() };
         match commit_with_retry(&self.context, Command::Tenants(probe)).await? {
             Err(CommandRefusal::Tenants(TenantRefusal::PolicyChanged { revision })) => Ok(revision),
-            Err(refusal) => Err(refusal_status(&refusal)),
+            Err(refusal) => Err(self.context.refusal_status(&refusal)),
             Ok(_) => Err(Status::internal("the ledger gave another answer")),
         }
     }

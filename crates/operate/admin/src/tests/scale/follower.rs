@@ -70,7 +70,7 @@ impl SimulatedFollower {
         let text = "node 17 at site b has opened a lease with epoch 4711".to_owned();
         let entry =
             v1::AuditEntry { action: "RemoveNode".to_owned(), detail: text, ..Default::default() };
-        let mut runs = DiagnosticRunStore::new(NodeId(1), home.path().join("diagnostics"));
+        let mut runs = DiagnosticRunStore::new(home.path().join("diagnostics"));
         runs.add(diagnostic_run(|_| true));
         runs.add(diagnostic_run(|node| reports.contains_key(&NodeId(node))));
         let sets = crate::service::sets::wire_sets(&replica.ledger);
@@ -122,7 +122,7 @@ impl SimulatedFollower {
                 grpc_frame(&self.tenant_history(Message::decode(request).unwrap())?)
             }
             "ShowDiagnostics" => grpc_frame(
-                &self.runs.lock().unwrap().show(Message::decode(request).unwrap()).unwrap(),
+                &self.runs.lock().unwrap().show(Message::decode(request).unwrap(), "1").unwrap(),
             ),
             "ListHolders" => grpc_frame(&holders::merge_responses(
                 answers_from_all_nodes(&self.holders),
@@ -245,6 +245,7 @@ fn diagnostic_run(is_up: impl Fn(u64) -> bool) -> v1::DiagnosticRun {
         let mut steps = vec![passed.clone(); 7];
         if !is_up(to_node) {
             steps[1].set_result(v1::DiagnosticResult::Failed);
+            steps[1].set_fault(v1::DiagnosticFault::PacketsDropped);
             steps[1].seen =
                 format!("packets are dropped: 192.0.2.{to_node}:7402 did not answer in 3 s");
             steps[1].repair = format!(
