@@ -50,11 +50,11 @@ async fn extend_drain(
     // If only the first command were accepted, the drain would end.
     let ledger = context.consensus.read(|replica| replica.ledger.clone());
     let tried = commands.iter().try_fold(ledger, |ledger, command| dry_run(&ledger, command));
-    tried.map_err(|refusal| refusal_status(&refusal))?;
+    tried.map_err(|refusal| context.refusal_status(&refusal))?;
     let ordered = commands.iter().map(|command| with_order(order.clone(), command.clone()));
     if let Some(CommandOutcome::Refused(refusal)) = context.propose(ordered.collect()).await?.pop()
     {
-        return Err(refusal_status(&refusal));
+        return Err(context.refusal_status(&refusal));
     }
     wait_until_applied(&context.consensus, |ledger| is_in_force(ledger, &commands[1])).await;
     Ok(())
@@ -78,7 +78,7 @@ pub(super) fn commands(replica: &Replica, change: &Change) -> Result<Vec<Command
         Change::ActivateSet(request) => {
             let set = parse_field("set", &request.set)?;
             if !is_entitled(ledger, &set) {
-                return Err(refusal_status(&CommandRefusal::UnknownSet { set }));
+                return Err(refusal_status(&CommandRefusal::UnknownSet { set }, ledger));
             }
             Command::Activate {
                 set,
@@ -156,7 +156,7 @@ pub(super) fn require_known(ledger: &Ledger, part: &FailureDomain) -> Result<(),
         }
         FailureDomain::Site(_) | FailureDomain::Node(_) => return Ok(()),
     };
-    Err(refusal_status(&refusal))
+    Err(refusal_status(&refusal, ledger))
 }
 
 #[cfg(test)]
