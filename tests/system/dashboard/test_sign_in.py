@@ -153,6 +153,20 @@ def test_a_page_outlives_the_leader_and_says_when_its_own_node_is_gone(three_sit
     person.screenshot("stale")
 
 
+def test_a_reload_makes_no_second_invitation(one_node, sign_in):
+    node = one_node.nodes[0]
+    admin = sign_in(node, "admin")
+    admin.go_to("People")
+    admin.page.get_by_label("Name", exact=True).fill("Lobby")
+    for count, button in enumerate(["Make link", "Make another link"], start=1):
+        admin.press(button)
+        admin.sees("Copy this link now")
+        admin.page.reload()
+        admin.sees("nothing was changed")
+        sessions = node.ask("dashboard", "list")["sessions"]
+        assert [it["who"] for it in sessions].count("Lobby") == count
+
+
 def test_an_invited_administrator_invites_a_wall_screen_and_is_revoked(one_node, sign_in):
     node = one_node.nodes[0]
     dana = sign_in(node, link=invite(node, "Dana <b>", "--role", "admin", "--for", "180d"))
@@ -166,7 +180,7 @@ def test_an_invited_administrator_invites_a_wall_screen_and_is_revoked(one_node,
     [cookie] = dana.context.cookies()
     assert cookie["expires"] > time.time() + 179 * 86400
     dana.follow("Back to People")
-    dana.sees("invited by Dana <b>")
+    dana.sees("Lobby", within="#sessions-and-links")
     lobby.send(node, "/people", token=lobby.form_token(node), name="me", role="admin", hours=8)
     assert trail(node)[-3:] == [
         ("Dana <b> (invited by admin)", "CreateInvitation", "done"),

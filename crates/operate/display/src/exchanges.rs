@@ -1,6 +1,18 @@
-//! What became of a report that an operator has asked for. An *exchange* is one attempt to send a report.
+//! The contact with the vendor, and what became of reports. An *exchange* is one attempt to send a report.
 
+use leasehold_pages::Column::{Number, Text};
+use leasehold_pages::{Cell, Table, Tone};
 use leasehold_wire::v1;
+
+/// What a request for a report does while an earlier report has no reply.
+pub const TWO_REPORTS_NOTE: &str = "If you ask for a report now, the cluster first sends this one, and then a \
+    second one with the usage since.";
+
+/// The time until the cluster grants nothing new, unless the vendor answers.
+#[must_use]
+pub fn contact_left_ms(status: &v1::CloudStatusResponse) -> u64 {
+    status.contact_limit_ms.saturating_sub(status.contact_age_ms)
+}
 
 /// `fork` means that the vendor has seen two clusters continue from the same state, as after a copy. It has still
 /// accepted the report.
@@ -32,10 +44,30 @@ pub fn describe_failed_exchange(exchange: &v1::VendorExchange) -> String {
             .to_owned(),
         "retired" => "the vendor says that another cluster has replaced this one: ask the vendor".to_owned(),
         _ => {
-            let failures = exchange.failures.iter();
-            let failures =
-                failures.map(|failure| format!("node {} at {}: {}", failure.node_id, failure.url, failure.text));
+            let failures = exchange.failures.iter().map(|it| format!("{}: {}", it.url, it.text));
             failures.collect::<Vec<_>>().join("; ")
         }
     }
+}
+
+pub fn exchanges_table<'a>(
+    exchanges: impl Iterator<Item = &'a v1::VendorExchange>,
+    time_cell: impl Fn(i64) -> Cell,
+    node_name: impl Fn(u64) -> String,
+) -> Table {
+    let rows = exchanges.map(|exchange| {
+        let result = match exchange.verdict.as_str() {
+            "" => Cell::pill("failed", Tone::Bad),
+            "accepted" => Cell::pill("accepted", Tone::Good),
+            other => Cell::pill(other.replace('_', " "), Tone::Warn),
+        };
+        let failures = exchange.failures.iter().map(|failure| {
+            let v1::CloudFailure { node_id, url, step, text } = failure;
+            format!("{} to {url}, step {step}: {text}", node_name(*node_id))
+        });
+        let failures = failures.reduce(|first, second| first + "; " + &second);
+        [time_cell(exchange.unix_ms), exchange.report.into(), result, failures.into()]
+    });
+    let columns = [Text("Time"), Number("Report"), Text("Result"), Text("What failed")];
+    Table::new("exchanges", &columns, rows).with_empty_text("No report was sent yet.")
 }

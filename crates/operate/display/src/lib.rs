@@ -16,6 +16,9 @@ mod exchanges;
 mod format;
 mod isolation;
 mod node_names;
+mod policy;
+mod sessions;
+mod sets;
 mod states;
 mod table;
 
@@ -29,5 +32,8 @@ pub use exchanges::*;
 pub use format::*;
 pub use isolation::*;
 pub use node_names::*;
+pub use policy::*;
+pub use sessions::*;
+pub use sets::*;
 pub use states::*;
 pub use table::*;

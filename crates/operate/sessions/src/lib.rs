@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use leasehold_display::format_rough_duration;
+use leasehold_display::format_remaining;
 use leasehold_transport::{ClientCertificate, Identity};
 use leasehold_wire::v1;
 use local::LocalSessions;
@@ -293,11 +293,6 @@ impl fmt::Display for SessionError {
             Self::NoRandomBytes => "The node's operating system gave no random bytes.",
         })
     }
-}
-
-/// Rounds up a little, so that a new lifetime of 30 days does not read `29 days`.
-pub fn format_remaining(ms: u64) -> String {
-    format_rough_duration(ms.saturating_add((ms / 100).min(3_600_000)))
 }
 
 /// Whether a token is for all nodes.

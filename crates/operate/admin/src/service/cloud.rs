@@ -147,18 +147,7 @@ impl Cloud for CloudService {
         &self,
         _request: Request<v1::SampleReportRequest>,
     ) -> Result<Response<v1::SampleReportResponse>, Status> {
-        let (report, is_in_flight) = self.context.consensus.read_copy(|replica| {
-            let ledger = &replica.ledger;
-            match ledger.cloud().pending_report() {
-                Some(pending) => (pending.body.clone(), true),
-                // This is only a preview that is never sent, so its seed need not be random.
-                None => (ledger.next_report(ReportSeed::default()).payload(), false),
-            }
-        });
-        Ok(Response::new(v1::SampleReportResponse {
-            report: Report::mask_code(report).into(),
-            is_under_way: is_in_flight,
-        }))
+        Ok(Response::new(self.context.consensus.read_copy(|replica| sample(&replica.ledger))))
     }
 
     async fn export_report(
@@ -247,6 +236,20 @@ impl CloudService {
     async fn propose(&self, command: CloudCommand) -> Result<(), Status> {
         let outcome = commit_with_retry(&self.context, Command::Cloud(command)).await?;
         outcome.map(drop).map_err(|refusal| refusal_status(&refusal))
+    }
+}
+
+/// Shows all that a request for a report would send.
+fn sample(ledger: &Ledger) -> v1::SampleReportResponse {
+    // This is only a preview that is never sent, so its seed need not be random.
+    let next = Report::mask_code(ledger.next_report(ReportSeed::default()).payload()).into();
+    match ledger.cloud().pending_report() {
+        Some(pending) => v1::SampleReportResponse {
+            report: Report::mask_code(pending.body.clone()).into(),
+            is_under_way: true,
+            second_report: next,
+        },
+        None => v1::SampleReportResponse { report: next, ..Default::default() },
     }
 }
 

@@ -1,15 +1,16 @@
 //! The page "People": who is signed in, which links are unused, and the form with which an
 //! administrator invites a person or a wall screen.
 
-use leasehold_pages::Column::{Number, Text};
-use leasehold_pages::{Block, Button, Cell, FormField, Input, Page, Section, Table, Tone};
-use leasehold_sessions::format_remaining;
+use leasehold_display::{
+    ONE_ADDRESS_NOTE, format_remaining, session_holder, sessions_table, to_sentence,
+};
+use leasehold_pages::{Block, Button, Cell, Column, Form, FormField, Input, Page, Section};
 use leasehold_wire::v1;
 use tonic::{Request, Status};
 
 use super::{PageContext, or_dash};
 use crate::changes::OperatorAction;
-use crate::view::{failure_block, result_section, time_ago_cell};
+use crate::view::{failure_block, result_section};
 
 const HOUR_MS: u64 = 3_600_000;
 const ROLES: [(&str, &str); 3] = [
@@ -32,7 +33,7 @@ pub(super) async fn page(context: &PageContext) -> Page {
     let list = fetch_sessions(context).await.map(|sessions| {
         let note = "Use is recorded once a minute, and for invitations every ten minutes. People \
                     who sign in through an identity proxy have no session here.";
-        let table = sessions_table(context, &sessions);
+        let table = sessions_block(context, sessions);
         vec![table, Block::Note(note.to_owned()), Block::command("dashboard list")]
     });
     let invite = Section::new(INVITE_HEADING, invite_blocks(context));
@@ -40,10 +41,12 @@ pub(super) async fn page(context: &PageContext) -> Page {
 }
 
 /// Handles the posted form, and shows the link. `base_url` is where the browser reaches the pages.
+///
+/// A reload posts the form again, so it makes no invitation while this name and role have one.
 pub(crate) async fn invite(context: &PageContext, base_url: &str) -> Page {
     let form = &context.query;
     let mut request = Request::new(v1::CreateInvitationRequest {
-        if_missing: false,
+        if_missing: !wants_another(context).await,
         name: form.text("name").to_owned(),
         role: form.text("role").to_owned(),
         lifetime_ms: form.number("hours").saturating_mul(HOUR_MS),
@@ -59,7 +62,9 @@ pub(crate) async fn invite(context: &PageContext, base_url: &str) -> Page {
             return Page::new("People", [Section::new(INVITE_HEADING, blocks)]);
         }
     };
-    let link = invitation.link.unwrap_or_default();
+    let Some(link) = invitation.link else {
+        return already_invited_page(context, invitation.number);
+    };
     let next = if form.text("screen") == "wall" { "&next=%2F%3Fwall%3D1" } else { "" };
     let blocks = [
         Block::text(
@@ -72,9 +77,47 @@ pub(crate) async fn invite(context: &PageContext, base_url: &str) -> Page {
             ("Open it within", format_remaining(link.valid_for_ms).into()),
             ("The session ends in", format_remaining(invitation.lifetime_ms).into()),
         ]),
-        Block::Buttons(vec![Button::link("Back to People", "/people")]),
     ];
+    let note = link.url.is_empty().then(|| Block::Note(to_sentence(ONE_ADDRESS_NOTE)));
+    let back = Block::Buttons(vec![Button::link("Back to People", "/people")]);
+    let blocks = blocks.into_iter().chain(note).chain([back]);
     Page::new("People", [Section::new(format!("Link for {}", form.text("name")), blocks)])
+}
+
+/// Whether the form asks for a link in addition to the invitation `besides`, and has not made one yet.
+async fn wants_another(context: &PageContext) -> bool {
+    let form = &context.query;
+    let besides = form.number("besides");
+    let is_newer = |session: &v1::DashboardSession| {
+        session.number > besides
+            && !session.invited_by.is_empty()
+            && session.who == form.text("name").trim()
+            && session.role == form.text("role")
+    };
+    besides > 0
+        && fetch_sessions(context).await.is_ok_and(|sessions| !sessions.iter().any(is_newer))
+}
+
+fn already_invited_page(context: &PageContext, number: u64) -> Page {
+    let fields = ["name", "role", "hours", "screen"];
+    let fields = fields.map(|name| (name.to_owned(), context.query.text(name).to_owned()));
+    let hidden = fields.into_iter().chain([("besides".to_owned(), number.to_string())]).collect();
+    let name = context.query.text("name");
+    let blocks = [
+        Block::text(format!(
+            "{name} has the invitation {number} already, so nothing was changed. Its link can't be \
+             shown again. If the link is lost, revoke it."
+        )),
+        Block::Buttons(vec![
+            Button::link("Back to People", "/people"),
+            context.action_button(&OperatorAction::EndSession { number }),
+        ]),
+        Block::Form(Form {
+            hidden,
+            ..context.post_form("/people", Vec::new(), "Make another link")
+        }),
+    ];
+    Page::new("People", [Section::new(format!("Link for {name}"), blocks)])
 }
 
 /// Says whose link or session a revocation would end.
@@ -87,7 +130,8 @@ pub(crate) async fn revocation_blocks(
     let message = format!("this node knows no link or session {number}");
     let session = session.ok_or_else(|| Status::not_found(message))?;
     Ok(vec![Block::Facts(vec![
-        ("Who", who_cell(session)),
+        ("Who", session_holder(session).into()),
+        ("Invited by", or_dash(&session.invited_by)),
         ("Role", (&session.role).into()),
         ("Signed in from", or_dash(&session.address)),
     ])])
@@ -112,60 +156,20 @@ fn invite_blocks(context: &PageContext) -> Vec<Block> {
         choice("hours", "Lifetime", &LIFETIMES_HOURS),
         choice("screen", "Opens", &SCREENS),
     ];
-    let text = "You get a link that signs one browser in, at every node. The audit trail shows \
+    let text = "You get a link that signs one browser in. The audit trail shows \
                 the name, and that the invitation is yours.";
     vec![Block::text(text), Block::Form(context.post_form("/people", fields, "Make link"))]
 }
 
 /// The newest first.
-fn sessions_table(context: &PageContext, sessions: &[v1::DashboardSession]) -> Block {
-    let may_revoke = context.missing_role("Dashboard/EndSession").is_none();
-    let rows = sessions.iter().rev().map(|session| {
-        let time_if_used = |ms| Cell::from((!session.is_unused_link).then(|| time_ago_cell(ms)));
-        let mut row = vec![
-            session.number.into(),
-            who_cell(session),
-            (&session.role).into(),
-            state_cell(session),
-            or_dash(&session.address),
-            time_if_used(session.began_ms_ago),
-            time_if_used(session.used_ms_ago),
-            Cell::with_sort_key(format_remaining(session.ends_in_ms), session.ends_in_ms),
-        ];
-        let action = OperatorAction::EndSession { number: session.number };
-        row.extend(may_revoke.then(|| Cell::buttons([context.action_button(&action)])));
-        row
-    });
-    let mut headers = vec![
-        Text("Number"),
-        Text("Who"),
-        Text("Role"),
-        Text("State"),
-        Text("From"),
-        Number("Signed in"),
-        Number("Last used"),
-        Number("Ends in"),
-    ];
-    headers.extend(may_revoke.then_some(Text("Change")));
-    let table = Table::new("sessions", &headers, rows).with_empty_text("There are no sessions.");
-    Block::Table(table.apply_query(&context.query))
-}
-
-fn who_cell(session: &v1::DashboardSession) -> Cell {
-    if !session.invited_by.is_empty() {
-        Cell::from(&session.who).with_detail(format!("invited by {}", session.invited_by))
-    } else if session.who.is_empty() {
-        Cell::from("An operator").with_detail("without a certificate")
-    } else {
-        Cell::from(&session.who).with_detail("with a certificate")
+fn sessions_block(context: &PageContext, mut sessions: Vec<v1::DashboardSession>) -> Block {
+    sessions.reverse();
+    let mut table = sessions_table(&sessions);
+    if context.missing_role("Dashboard/EndSession").is_none() {
+        let buttons = sessions.iter().map(|&v1::DashboardSession { number, .. }| {
+            Cell::buttons([context.action_button(&OperatorAction::EndSession { number })])
+        });
+        table.insert_column(table.labels().count(), Column::Text("Change"), buttons);
     }
-}
-
-fn state_cell(session: &v1::DashboardSession) -> Cell {
-    let state = if session.is_unused_link {
-        Cell::pill("unused link", Tone::Plain)
-    } else {
-        Cell::pill("signed in", Tone::Good)
-    };
-    if session.is_shared { state } else { state.with_detail("only at this node") }
+    Block::Table(table.apply_query(&context.query))
 }

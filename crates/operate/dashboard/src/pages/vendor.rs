@@ -4,14 +4,16 @@
 //! cluster sends the vendor a usage report once a day, and stops granting if it gets no reply for
 //! too long. The page shows the entitlement, the state of that contact, and the exact report.
 
-use leasehold_display::{contact_state_label, format_count, format_list, format_rough_duration};
-use leasehold_pages::Column::{Number, Text};
-use leasehold_pages::{Block, Button, Cell, Form, FormField, Input, Page, Section, Table, Tone};
+use leasehold_display::{
+    TWO_REPORTS_NOTE, contact_left_ms, contact_state_label, exchanges_table, format_count,
+    format_list, format_rough_duration,
+};
+use leasehold_pages::{Block, Button, Cell, Form, FormField, Input, Page, Section, Tone};
 use leasehold_types::exchange::Report;
 use leasehold_wire::v1::{self, ContactState};
 use tonic::Status;
 
-use super::{PageContext, or_dash, report};
+use super::{PageContext, report};
 use crate::changes::OperatorAction;
 use crate::view::{failure_block, result_section};
 
@@ -82,41 +84,15 @@ fn contact_blocks(context: &PageContext) -> Vec<Block> {
     let facts = Block::Facts(vec![
         ("Contact", Cell::pill(contact_state_label(cloud.contact()), tone)),
         ("Without contact for", duration_cell(cloud.contact_age_ms)),
-        (
-            "Time left to reach the vendor",
-            duration_cell(cloud.contact_limit_ms.saturating_sub(cloud.contact_age_ms)),
-        ),
+        ("Time left to reach the vendor", duration_cell(contact_left_ms(cloud))),
         ("Reports go", Cell::prose(destination)),
     ]);
-    // An exchange is one attempt to send a report. Its verdict is empty without a valid reply.
-    let rows = cloud.exchanges.iter().rev().map(|exchange| {
-        let verdict = match exchange.verdict.as_str() {
-            "" => Cell::pill("failed", Tone::Bad),
-            "accepted" => Cell::pill("accepted", Tone::Good),
-            other => Cell::pill(other.replace('_', " "), Tone::Warn),
-        };
-        let failures = exchange.failures.iter().map(|failure| {
-            format!(
-                "{} to {}, step {}: {}",
-                context.overview.node_name(failure.node_id),
-                failure.url,
-                failure.step,
-                failure.text
-            )
-        });
-        [
-            context.time_cell(exchange.unix_ms),
-            exchange.report.into(),
-            verdict,
-            or_dash(&format_list(failures)),
-        ]
-    });
-    let table = Table::new(
-        "exchanges",
-        &[Text("Time"), Number("Report"), Text("Result"), Text("What failed")],
-        rows,
+    let table = exchanges_table(
+        cloud.exchanges.iter().rev(),
+        |unix_ms| context.time_cell(unix_ms),
+        |id| context.overview.node_name(id),
     );
-    let table = table.with_empty_text("No report was sent yet.").apply_query(&context.query);
+    let table = table.apply_query(&context.query);
     let send_button = (!cloud.urls.is_empty())
         .then(|| Block::Buttons(vec![context.action_button(&OperatorAction::SyncWithVendor)]));
     [facts]
@@ -128,22 +104,37 @@ fn contact_blocks(context: &PageContext) -> Vec<Block> {
 
 async fn report_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
     let sample = context.api.cloud().sample_report(v1::SampleReportRequest {}).await?.into_inner();
-    let text = if sample.is_under_way {
-        "This report is in progress. The vendor gets exactly these bytes, encrypted."
-    } else {
-        "This is the next report, if it were sent now. Reports contain nothing else."
-    };
-    let mut blocks = vec![Block::text(text)];
+    let has_second = !sample.second_report.is_empty();
+    let shows_second = has_second && context.query.text("report") == "second";
+    let bytes = if shows_second { &sample.second_report } else { &sample.report };
+    let mut blocks = vec![Block::text(match (shows_second, sample.is_under_way) {
+        (true, _) => "This is a preview of the second report, which follows the one in progress.",
+        (false, true) => {
+            "This report is in progress. The vendor gets exactly these bytes, encrypted."
+        }
+        (false, false) => {
+            "This is the next report, if it were sent now. Reports contain nothing else."
+        }
+    })];
+    if has_second {
+        blocks.extend((!shows_second).then(|| Block::text(TWO_REPORTS_NOTE)));
+        let url = |report| context.query.url_with(&[("report", report), ("part", "")]);
+        blocks.push(Block::Buttons(vec![
+            Button::link("Report in progress", url("")).current(!shows_second),
+            Button::link("Second report", url("second")).current(shows_second),
+        ]));
+    }
     if context.query.text("show") == "report" {
-        blocks.extend(report_part_blocks(context, &sample.report));
+        blocks.extend(report_part_blocks(context, bytes));
     } else {
-        let decoded = Report::decode_payload(&sample.report).into_iter();
+        let decoded = Report::decode_payload(bytes).into_iter();
         blocks.extend(decoded.flat_map(|decoded| report::tables(decoded, &context.query)));
-        let summary = format!("Show all {}", format_count(sample.report.len() as u64, "byte"));
-        blocks.push(if sample.report.len() > MAX_INLINE_REPORT_BYTES {
-            Block::Buttons(vec![Button::link(summary, "/vendor?show=report")])
+        let summary = format!("Show all {}", format_count(bytes.len() as u64, "byte"));
+        blocks.push(if bytes.len() > MAX_INLINE_REPORT_BYTES {
+            let url = context.query.url_with(&[("show", "report")]);
+            Block::Buttons(vec![Button::link(summary, url)])
         } else {
-            Block::Details { summary, text: String::from_utf8_lossy(&sample.report).into_owned() }
+            Block::Details { summary, text: String::from_utf8_lossy(bytes).into_owned() }
         });
     }
     blocks.push(Block::command("cloud sample"));

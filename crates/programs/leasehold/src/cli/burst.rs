@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_display::{new_table, render_table};
+use leasehold_display::{burst_table, format_table};
 use leasehold_wire::v1;
 use serde::Serialize;
 
-#[derive(Debug, Serialize)]
+#[derive(Clone, Debug, Serialize)]
 pub(super) struct BurstUseRow {
     /// A day or a month.
     pub(super) period: String,
@@ -27,16 +27,14 @@ impl From<v1::BurstUse> for BurstUseRow {
 
 /// A section to append to other output. It is empty without rows.
 pub(super) fn section<'a>(rows: impl IntoIterator<Item = &'a BurstUseRow>) -> String {
-    let headers = ["PERIOD", "SET", "FEATURE", "UNIT-SECONDS", "PEAK", "SUM OF DAILY PEAKS"];
-    let mut table = new_table(&headers, &headers[3..]);
-    for BurstUseRow { period, set, feature, unit_seconds, peak, peak_sum } in rows {
-        let [unit_seconds, peak, peak_sum] = [unit_seconds, peak, peak_sum].map(u64::to_string);
-        table.add_row([period, set, feature, &unit_seconds, &peak, &peak_sum]);
-    }
-    if table.is_empty() {
+    let table = burst_table(rows.into_iter().cloned().map(|row| {
+        let BurstUseRow { period, set, feature, unit_seconds, peak, peak_sum } = row;
+        v1::BurstUse { period, set, feature, unit_seconds, peak, peak_sum }
+    }));
+    if table.rows.is_empty() {
         return String::new();
     }
-    format!("\nbilled burst use, above the bought units:\n\n{}", render_table(&table))
+    format!("\nbilled burst use, above the bought units:\n\n{}", format_table(&table))
 }
 
 /// Burst use as two further counters of a CSV file, named as in the vendor's statement. Returns the sum for each

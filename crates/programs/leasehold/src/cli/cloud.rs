@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use leasehold_display::{
-    contact_state_name, describe_failed_exchange, format_timestamp, is_accepted, new_table,
-    render_table, requested_report_result,
+    TWO_REPORTS_NOTE, contact_left_ms, contact_state_name, describe_failed_exchange,
+    exchanges_table, format_table, format_timestamp, is_accepted, requested_report_result,
 };
 use leasehold_types::entitlement::key_id;
-use leasehold_wire::v1;
 use leasehold_wire::v1::preview_change_request::Change;
+use leasehold_wire::v1::{self, ContactState};
 use serde::Serialize;
 
 use super::admin::AdminOptions;
@@ -145,8 +145,9 @@ pub(super) async fn run(command: CloudCommand, output: Output) -> Result<(), Fai
             let target = connection.target().await?;
             let leader_check = LeaderCheck::fetch(&target).await?;
             let exchanges = fetch_status(&target).await?.exchanges;
-            let exchanges = exchanges.into_iter().map(ExchangeOutput::from).collect();
-            leader_check.print(output, &ExchangeHistoryOutput { exchanges }, history_text)
+            let rows = exchanges.iter().cloned().map(ExchangeOutput::from).collect();
+            let history = ExchangeHistoryOutput { exchanges: rows };
+            leader_check.print(output, &history, |_| history_text(&exchanges))
         }
         CloudCommand::Export(options) => export(&options, output).await,
         CloudCommand::Import(options) => import(&options, output).await,
@@ -290,8 +291,9 @@ async fn print_vendor_status(
 ) -> Result<(), Failure> {
     let leader_check = LeaderCheck::fetch(target).await?;
     let sets = target.call(target.client().list_sets(v1::ListSetsRequest {})).await?;
-    let status = vendor_status(fetch_status(target).await?, sets);
-    leader_check.print_after(output, effect, &status, status_text)
+    let response = fetch_status(target).await?;
+    let status = vendor_status(&response, sets);
+    leader_check.print_after(output, effect, &status, |status| status_text(status, &response))
 }
 
 async fn print_sample_report(options: &SampleOptions, output: Output) -> Result<(), Failure> {
@@ -309,7 +311,9 @@ async fn print_sample_report(options: &SampleOptions, output: Output) -> Result<
         } else {
             "This is a preview: the report also has later usage, and a new reply_key."
         };
-        format!("{value:#}\n\n{state}\n\n{REPORT_FIELDS_HELP}")
+        let second = serde_json::from_slice::<serde_json::Value>(&sample.second_report).ok();
+        let second = second.map_or_default(|it| format!("{TWO_REPORTS_NOTE} A preview:\n\n{it:#}\n\n"));
+        format!("{value:#}\n\n{state}\n\n{second}{REPORT_FIELDS_HELP}")
     })
 }
 
@@ -412,8 +416,6 @@ struct VendorStatus {
 /// One attempt to send a report to the vendor and to get a reply.
 #[derive(Clone, Debug, Serialize)]
 struct ExchangeOutput {
-    #[serde(skip)]
-    failure_text: String,
     at: Option<String>,
     report: u64,
     /// Empty if no License Node gave a valid answer.
@@ -434,7 +436,7 @@ struct ExchangeHistoryOutput {
     exchanges: Vec<ExchangeOutput>,
 }
 
-fn vendor_status(status: v1::CloudStatusResponse, sets: v1::ListSetsResponse) -> VendorStatus {
+fn vendor_status(status: &v1::CloudStatusResponse, sets: v1::ListSetsResponse) -> VendorStatus {
     // There is no next end once all contracts have ended.
     let first_end = sets.sets.into_iter().map(|set| set.contract_end).min();
     let day_ms = status.day_ms.max(1);
@@ -453,39 +455,44 @@ fn vendor_status(status: v1::CloudStatusResponse, sets: v1::ListSetsResponse) ->
         identity: identity.map(|key| key_id(&key)),
         vendor_keys: status.keys_version,
         contact_age_days: days(status.contact_age_ms),
-        contact_left_days: days(status.contact_limit_ms.saturating_sub(status.contact_age_ms)),
+        contact_left_days: days(contact_left_ms(status)),
         contract_ends: Some(sets.next_contract_end).filter(|end| !end.is_empty()).or(first_end),
         report_in_flight: Some(status.report_under_way).filter(|report| *report > 0),
         is_test_cluster: day_ms != REAL_DAY_MS,
         is_rehearsal: status.is_rehearsal,
         last: status.exchanges.last().cloned().map(ExchangeOutput::from),
-        endpoints: status.urls,
+        endpoints: status.urls.clone(),
     }
 }
 
-fn status_text(status: &VendorStatus) -> String {
-    let VendorStatus { enrolment, contact, contact_age_days: age, contact_left_days: left, .. } =
-        status;
+fn status_text(status: &VendorStatus, response: &v1::CloudStatusResponse) -> String {
+    let VendorStatus { enrolment, contact_age_days: age, contact_left_days: left, .. } = status;
     let endpoints = if status.endpoints.is_empty() {
         "none: reports are carried as files".to_owned()
     } else {
         status.endpoints.join(", ")
     };
-    let contact_by = match *contact {
-        "not counted" => "no limit before there is an entitlement".to_owned(),
-        "lapsed" => format!("LAPSED {age} days after the last contact: nothing new is granted"),
-        _ => format!("within {left} days; the last contact was {age} days ago"),
+    let contact_by = match response.contact() {
+        ContactState::NotCounted | ContactState::Unspecified => {
+            "no limit before there is an entitlement".to_owned()
+        }
+        ContactState::Lapsed => {
+            format!("LAPSED {age} days after the last contact: nothing new is granted")
+        }
+        ContactState::Current | ContactState::Overdue => {
+            format!("within {left} days; the last contact was {age} days ago")
+        }
     };
     let contract_ends = status.contract_ends.as_deref().unwrap_or("-");
     let mut text = format!(
         "enrollment     {enrolment}\nendpoints      {endpoints}\ncontact by     {contact_by}\ncontract ends  {contract_ends}\n"
     );
-    if let Some(last) = &status.last {
-        let at = last.at.as_deref().unwrap_or("-");
+    if let Some(last) = response.exchanges.last() {
+        let at = format_timestamp(last.unix_ms).unwrap_or_else(|| "-".to_owned());
         let result = if last.failures.is_empty() {
             last.verdict.clone()
         } else {
-            format!("no good answer: {}", last.failure_text)
+            format!("no good answer: {}", describe_failed_exchange(last))
         };
         text += &format!("last exchange  {at}, report {}: {result}\n", last.report);
     }
@@ -498,38 +505,25 @@ fn status_text(status: &VendorStatus) -> String {
     text
 }
 
-fn history_text(history: &ExchangeHistoryOutput) -> String {
-    if history.exchanges.is_empty() {
+fn history_text(exchanges: &[v1::VendorExchange]) -> String {
+    if exchanges.is_empty() {
         return "the cluster has never sent a report\n".to_owned();
     }
-    let mut table = new_table(&["AT", "REPORT", "RESULT", "BY", "URL", "WHY"], &["REPORT"]);
-    for exchange in &history.exchanges {
-        let at = exchange.at.clone().unwrap_or_default();
-        let report = exchange.report.to_string();
-        if exchange.failures.is_empty() {
-            let verdict = exchange.verdict.clone();
-            table.add_row([at, report, verdict, String::new(), String::new(), String::new()]);
-            continue;
-        }
-        for ExchangeFailureRow { node, url, step, text } in &exchange.failures {
-            let step = format!("failed: {step}");
-            let node = format!("node {}", node_name(*node));
-            table.add_row([at.clone(), report.clone(), step, node, url.clone(), text.clone()]);
-        }
-    }
-    render_table(&table)
+    let name = |id| format!("node {}", node_name(id));
+    format_table(&exchanges_table(
+        exchanges.iter(),
+        |unix_ms| format_timestamp(unix_ms).into(),
+        name,
+    ))
 }
 
-/// Returns why the vendor did not accept a report.
 impl From<v1::VendorExchange> for ExchangeOutput {
     fn from(exchange: v1::VendorExchange) -> Self {
-        let failure_text = describe_failed_exchange(&exchange);
         let failures = exchange.failures.into_iter().map(|failure| {
             let v1::CloudFailure { node_id: node, url, step, text } = failure;
             ExchangeFailureRow { node, url, step, text }
         });
         Self {
-            failure_text,
             at: format_timestamp(exchange.unix_ms),
             report: exchange.report,
             verdict: exchange.verdict,

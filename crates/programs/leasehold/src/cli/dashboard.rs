@@ -5,13 +5,15 @@
 use std::net::SocketAddr;
 
 use clap::{Args, Subcommand};
-use leasehold_display::{format_duration, format_rough_duration, new_table, render_table};
+use leasehold_display::{
+    ONE_ADDRESS_NOTE, format_duration, format_rough_duration, format_table, sessions_table,
+};
 use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::leaderless::LeaderCheck;
-use super::print::{Code, Effect, print_notice};
+use super::print::{Code, Effect, non_empty, print_notice};
 use super::{Failure, Output, timespan};
 
 #[derive(Debug, Args)]
@@ -166,7 +168,11 @@ async fn invite(options: &InviteOptions, output: Output) -> Result<(), Failure> 
         let earlier = InvitationOutput { link: None, number, lifetime_ms };
         return output.print_change(Effect::of(false), &earlier, |_| String::new());
     }
-    let link = options.link.to_output(&link.unwrap_or_default(), &target.address());
+    let link = link.unwrap_or_default();
+    if options.link.url.is_none() && link.url.is_empty() {
+        print_notice(Code::Note, ONE_ADDRESS_NOTE);
+    }
+    let link = options.link.to_output(&link, &target.address());
     print_notice(
         Code::Note,
         &format!(
@@ -189,8 +195,11 @@ async fn list(connection: &AdminOptions, output: Output) -> Result<(), Failure> 
     let leader_check = LeaderCheck::fetch(&target).await?;
     let response =
         target.call(target.dashboard().list_sessions(v1::ListSessionsRequest {})).await?;
-    let sessions = response.sessions.into_iter().map(SessionRow::from).collect();
-    leader_check.print(output, &SessionListOutput { sessions }, SessionListOutput::text)
+    let sessions = response.sessions.iter().cloned().map(SessionRow::from).collect();
+    leader_check.print(output, &SessionListOutput { sessions }, |_| match &response.sessions[..] {
+        [] => "there are no sessions or unused links\n".to_owned(),
+        sessions => format_table(&sessions_table(sessions)),
+    })
 }
 
 async fn revoke(options: &RevokeAccessOptions, output: Output) -> Result<(), Failure> {
@@ -221,45 +230,17 @@ impl LinkOptions {
 
 impl From<v1::DashboardSession> for SessionRow {
     fn from(session: v1::DashboardSession) -> Self {
-        let unless_empty = |text: String| Some(text).filter(|text| !text.is_empty());
         Self {
             number: session.number,
-            who: unless_empty(session.who),
+            who: non_empty(session.who),
             role: session.role,
-            invited_by: unless_empty(session.invited_by),
+            invited_by: non_empty(session.invited_by),
             signed_in: !session.is_unused_link,
-            address: unless_empty(session.address),
+            address: non_empty(session.address),
             used_ms_ago: (!session.is_unused_link).then_some(session.used_ms_ago),
             ends_in_ms: session.ends_in_ms,
             shared: session.is_shared,
         }
-    }
-}
-
-impl SessionListOutput {
-    fn text(&self) -> String {
-        if self.sessions.is_empty() {
-            return "there are no sessions or unused links\n".to_owned();
-        }
-        let headers =
-            ["NUMBER", "WHO", "ROLE", "INVITED BY", "STATE", "FROM", "LAST USED", "ENDS IN"];
-        let mut table = new_table(&headers, &["NUMBER", "LAST USED", "ENDS IN"]);
-        let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
-        table.add_rows(self.sessions.iter().map(|row| {
-            let state = if row.signed_in { "signed in" } else { "unused link" };
-            let scope = if row.shared { "" } else { ", only at this node" };
-            [
-                row.number.to_string(),
-                or_dash(row.who.clone()),
-                row.role.clone(),
-                or_dash(row.invited_by.clone()),
-                format!("{state}{scope}"),
-                or_dash(row.address.clone()),
-                or_dash(row.used_ms_ago.map(|ms| format!("{} ago", format_rough_duration(ms)))),
-                format_rough_duration(row.ends_in_ms),
-            ]
-        }));
-        render_table(&table)
     }
 }
 

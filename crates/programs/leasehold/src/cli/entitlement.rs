@@ -146,9 +146,9 @@ async fn show(target: &AdminTarget, output: Output) -> Result<(), Failure> {
         issued: response.issued,
         contact_days: response.contact_days,
         signed_by: key.map_or("-".to_owned(), |key| key_id(&key)),
-        sets: response.sets.into_iter().map(LicenseSetOutput::from).collect(),
+        sets: response.sets.iter().cloned().map(LicenseSetOutput::from).collect(),
     };
-    leader_check.print(output, &in_force, text)
+    leader_check.print(output, &in_force, |in_force| text(in_force) + &set::text(&response.sets))
 }
 
 fn text(entitlement: &EntitlementOutput) -> String {
@@ -158,14 +158,13 @@ fn text(entitlement: &EntitlementOutput) -> String {
          cluster    {}\n\
          signed by  key {}\n\
          contact    {}\n\
-         \n{}",
+         \n",
         entitlement.serial,
         entitlement.issued,
         entitlement.customer,
         entitlement.cluster,
         entitlement.signed_by,
         leasehold_types::entitlement::describe_contact(entitlement.contact_days),
-        set::text(&entitlement.sets)
     )
 }
 

@@ -9,8 +9,10 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use leasehold_display::Column::{Number, Text};
 use leasehold_display::{
-    format_duration, format_timestamp, new_table, render_table, set_state_name,
+    BackupSetsView, Cell, describe_drain, describe_recovery, format_duration, format_rows,
+    format_table, periods_table, set_state_name,
 };
 use leasehold_wire::v1;
 use leasehold_wire::v1::preview_change_request::Change;
@@ -18,6 +20,7 @@ use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::leaderless::{LeaderCheck, LeaderlessStatus};
+use super::members::node_name;
 use super::print::{Effect, write_stdout};
 use super::what_if::{self, WhatIfOptions};
 use super::{Exit, Failure, Output, preview, timespan};
@@ -82,22 +85,14 @@ pub(super) struct StandDownOptions {
 const CLEAR_SCREEN: &str = "\x1b[2J\x1b[H";
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Who made an override, when and why. An override is an operator's lasting decision, such as
-/// draining a site or activating a backup set. The API's fields for it are named `word`.
-#[derive(Debug, Serialize)]
-pub(super) struct OverrideOutput {
-    by: String,
-    reason: String,
-    /// RFC 3339, by the leader's clock. `null` if the time is not known.
-    at: Option<String>,
-}
-
 /// The status of sites and backup sets.
 #[derive(Debug, Serialize)]
 pub(super) struct FailoverStatus {
     sites: Vec<FailoverSiteRow>,
     sets: Vec<BackupSetRow>,
     episodes: Vec<EpisodeRow>,
+    #[serde(skip)]
+    response: v1::ShowFailoverResponse,
 }
 
 #[derive(Debug, Serialize)]
@@ -119,8 +114,7 @@ struct BackupSetRow {
     name: String,
     state: &'static str,
     covers: Vec<String>,
-    #[serde(rename = "notes")]
-    remarks: Vec<String>,
+    notes: Vec<String>,
 }
 
 /// One use of a backup set: from its activation until it is on standby again.
@@ -228,50 +222,50 @@ fn print_change(
     })
 }
 
-impl OverrideOutput {
-    /// Returns a text such as `by anna since 2026-12-19T03:00:00Z: a new switch`.
-    pub(super) fn text(&self) -> String {
-        let Self { by, reason, at } = self;
-        let at = at.as_ref().map(|at| format!(" since {at}")).unwrap_or_default();
-        let reason = if reason.is_empty() { String::new() } else { format!(": {reason}") };
-        format!("by {by}{at}{reason}")
-    }
-}
-
-impl From<v1::Override> for OverrideOutput {
-    fn from(operator_override: v1::Override) -> Self {
-        let at = format_timestamp(operator_override.unix_ms);
-        Self { by: operator_override.by, reason: operator_override.reason, at }
+fn backup_sets_view(failover: &v1::ShowFailoverResponse) -> BackupSetsView<'_> {
+    BackupSetsView {
+        failover,
+        node_name: &|id| format!("node {}", node_name(id)),
+        // The response does not tell a fenced site from one that is down.
+        is_site_fenced: &|_| false,
     }
 }
 
 impl From<v1::ShowFailoverResponse> for FailoverStatus {
     fn from(response: v1::ShowFailoverResponse) -> Self {
+        let sets = response.sets.iter().map(|set| BackupSetRow {
+            name: set.name.clone(),
+            state: set_state_name(set.state()),
+            covers: set.covers.clone(),
+            notes: backup_sets_view(&response).notes(set),
+        });
         Self {
-            sites: response.sites.into_iter().map(FailoverSiteRow::from).collect(),
-            sets: response.sets.into_iter().map(BackupSetRow::from).collect(),
-            episodes: response.episodes.into_iter().map(EpisodeRow::from).collect(),
+            sites: response.sites.iter().map(FailoverSiteRow::from).collect(),
+            sets: sets.collect(),
+            episodes: response.episodes.iter().cloned().map(EpisodeRow::from).collect(),
+            response,
         }
     }
 }
 
-impl From<v1::SiteRecord> for FailoverSiteRow {
-    fn from(site: v1::SiteRecord) -> Self {
-        let v1::SiteRecord { name, up, well: is_healthy, for_ms, outage, drain } = site;
-        let ends_in_ms = outage.as_ref().and_then(|outage| outage.ends_in_ms);
-        let (state, note) = match (drain, ends_in_ms) {
-            (Some(drain), _) => ("drained", drain_text(drain)),
-            (None, _) if !up => ("down", String::new()),
-            (None, _) if !is_healthy => {
+impl From<&v1::SiteRecord> for FailoverSiteRow {
+    fn from(site: &v1::SiteRecord) -> Self {
+        let (state, note) = match (&site.drain, describe_recovery(site)) {
+            (Some(drain), _) if drain.suspended => {
+                let note = "still grants units, because no other site is up";
+                ("drained", format!("{}; {note}", describe_drain(drain)))
+            }
+            (Some(drain), _) => ("drained", describe_drain(drain)),
+            (None, _) if !site.up => ("down", String::new()),
+            (None, _) if !site.well => {
                 let note = "a silent, failed, restarting or fenced node keeps units";
                 ("withholding", note.to_owned())
             }
-            (None, Some(ms)) => {
-                ("recovering", format!("its outage is over in {}", format_duration(ms)))
-            }
+            (None, Some(note)) => ("recovering", note),
             (None, None) => ("up", String::new()),
         };
-        Self { name, state, for_ms, outage: outage.map(|outage| outage.number), note }
+        let outage = site.outage.as_ref().map(|outage| outage.number);
+        Self { name: site.name.clone(), state, for_ms: site.for_ms, outage, note }
     }
 }
 
@@ -297,64 +291,6 @@ impl FailoverStatus {
     }
 }
 
-fn drain_text(drain: v1::SiteDrain) -> String {
-    let operator_override = drain.word.map(OverrideOutput::from);
-    let override_text = operator_override.as_ref().map(OverrideOutput::text).unwrap_or_default();
-    let end = drain
-        .ends_in_ms
-        .map(|ms| format!(", for {} more", format_duration(ms)))
-        .unwrap_or_default();
-    // A drain is suspended while no other site is up.
-    let suspended =
-        if drain.suspended { "; still grants units, because no other site is up" } else { "" };
-    format!("{override_text}{end}{suspended}")
-}
-
-impl From<v1::BackupSet> for BackupSetRow {
-    fn from(set: v1::BackupSet) -> Self {
-        let state = set_state_name(set.state());
-        let mut remarks: Vec<String> = set.causes.iter().map(cause_text).collect();
-        if set.state() == v1::SetState::Draining {
-            remarks.push("waits until its calls have ended or got production units".to_owned());
-        }
-        if let Some(v1::Activation { site, in_ms }) = set.next {
-            let delay = format_duration(in_ms);
-            remarks.push(format!("becomes active for {site} in {delay} unless {site} recovers"));
-        }
-        // `silenced` lists the sites whose current outage does not activate the set, because an
-        // operator has returned the set to standby.
-        if !set.silenced.is_empty() {
-            remarks.push(format!("ignores the outage of {}", set.silenced.join(", ")));
-        }
-        if let Some(operator_override) = set.word {
-            remarks.push(format!("last order {}", OverrideOutput::from(operator_override).text()));
-        }
-        if set.manual {
-            remarks.push("only operators activate it".to_owned());
-        }
-        if set.too_late_for_running {
-            remarks.push("becomes active too late for running calls".to_owned());
-        }
-        Self { name: set.name, state, covers: set.covers, remarks }
-    }
-}
-
-/// Says why a backup set is active. A cause with a site is that site's outage. A cause without a
-/// site or a node is a manual activation.
-fn cause_text(cause: &v1::Cause) -> String {
-    if cause.isolated_node > 0 {
-        return format!("activated by node {} in its isolation", cause.isolated_node);
-    }
-    if !cause.site.is_empty() {
-        return format!("active for {}", cause.site);
-    }
-    let end = cause
-        .ends_in_ms
-        .map(|ms| format!(", for {} more", format_duration(ms)))
-        .unwrap_or_default();
-    format!("active by an operator's order{end}")
-}
-
 impl From<v1::Episode> for EpisodeRow {
     fn from(episode: v1::Episode) -> Self {
         let v1::Episode { number, set, began_ms_ago, for_ms, ended, peak, drill } = episode;
@@ -369,42 +305,21 @@ pub(super) fn text(status: &FailoverStatus) -> String {
         return "this node knows no sites, because it belongs to no cluster yet: ask a member with --admin\n"
             .to_owned();
     }
-    let mut sites = new_table(&["SITE", "STATE", "FOR", "NOTE"], &["FOR"]);
-    for site in &status.sites {
-        sites.add_row([
-            site.name.clone(),
-            site.state.to_owned(),
-            if site.for_ms == 0 { "-".to_owned() } else { format_duration(site.for_ms) },
-            site.note.clone(),
-        ]);
-    }
-    let mut sets = new_table(&["SET", "STATE", "COVERS", "NOTE"], &[]);
-    for set in &status.sets {
-        let state = set.state.to_owned();
-        sets.add_row([set.name.clone(), state, set.covers.join(", "), set.remarks.join("; ")]);
-    }
-    let mut episodes =
-        new_table(&["EPISODE", "SET", "BEGAN", "LASTED", "PEAK UNITS"], &["EPISODE"]);
-    for episode in &status.episodes {
-        episodes.add_row([
-            episode.number.to_string(),
-            episode.set.clone() + if episode.drill { ", an exercise" } else { "" },
-            format!("{} ago", format_duration(episode.began_ms_ago)),
-            format_duration(episode.for_ms) + if episode.ended { "" } else { " so far" },
-            if episode.peak.is_empty() { "-".to_owned() } else { episode.peak.join(" ") },
-        ]);
-    }
-    let mut text = render_table(&sites);
+    let rows = status.sites.iter().map(|site| {
+        let time = (site.for_ms > 0).then(|| format_duration(site.for_ms));
+        [Cell::from(&site.name), site.state.into(), time.into(), (&site.note).into()]
+    });
+    let mut text = format_rows(&[Text("Site"), Text("State"), Number("For"), Text("Note")], rows);
     if status.sets.is_empty() {
         text.push_str(
             "\nno backup sets: if a site fails, its calls can use only units that are free \
              elsewhere, until its own units are released\n",
         );
     } else {
-        text.extend(["\n", &render_table(&sets)]);
+        text.extend(["\n", &format_table(&backup_sets_view(&status.response).table())]);
     }
     if !status.episodes.is_empty() {
-        text.extend(["\n", &render_table(&episodes)]);
+        text.extend(["\n", &format_table(&periods_table(status.response.episodes.iter()))]);
     }
     text
 }

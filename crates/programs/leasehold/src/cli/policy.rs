@@ -48,7 +48,7 @@ pub(super) struct PolicyChangeOptions {
     /// Changes nothing, and shows the difference, and which calls would be denied or evicted.
     #[arg(long)]
     dry_run: bool,
-    /// Makes the change even if it takes a tenant or a feature from a client that uses it.
+    /// Makes the change even if it takes a tenant, a feature or a cap from a client that uses it.
     #[arg(long)]
     force: bool,
     /// Refuses the change if another revision is in force. Overrides a file's `replaces_revision`.
@@ -232,7 +232,7 @@ impl PolicyChangeOutput {
                 "{difference}\n{}\nNothing was changed. To make exactly this change, replace \
                  --dry-run by --if-revision {revision}{}\n",
                 effects.text(),
-                if effects.has_lockout { " --force" } else { "" }
+                if effects.force_reason.is_some() { " --force" } else { "" }
             ),
             None if self.unconfirmed_nodes.is_empty() => {
                 format!("{difference}\n{harm}{state}, and all nodes have confirmed it\n{undo}")

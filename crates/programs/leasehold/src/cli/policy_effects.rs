@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use leasehold_display::Column::{Number, Text};
 use leasehold_display::{
-    format_count, format_list, format_rough_duration, is_lockout, new_table, policy_rule_name,
-    render_table,
+    Cell, format_count, format_list, format_rough_duration, format_rows, policy_force_reason,
+    policy_rule_name, to_sentence,
 };
 use leasehold_wire::v1;
 use serde::Serialize;
@@ -15,11 +16,21 @@ use super::print::non_empty;
 #[derive(Debug, Serialize)]
 pub(super) struct PolicyEffectsOutput {
     denied: Vec<DeniedRow>,
+    uncapped: Vec<UncappedRow>,
     exceeded_caps: Vec<ExceededCapRow>,
     history_days: u64,
     pub(super) evicted: MatchingCalls,
     #[serde(skip)]
-    pub(super) has_lockout: bool,
+    pub(super) force_reason: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct UncappedRow {
+    client: Option<String>,
+    tenant: String,
+    features: String,
+    cap: u64,
+    new_tenant: String,
 }
 
 #[derive(Debug, Serialize)]
@@ -46,6 +57,7 @@ struct DeniedRow {
 
 impl PolicyEffectsOutput {
     pub(super) fn from_wire(effects: v1::PolicyEffects) -> Self {
+        let force_reason = policy_force_reason(&effects);
         let v1::PolicyEffects {
             exceeded_caps,
             evicted,
@@ -53,8 +65,12 @@ impl PolicyEffectsOutput {
             may_lack_calls,
             history_days,
             denied,
+            uncapped,
         } = effects;
-        let has_lockout = denied.iter().any(|row| is_lockout(row.rule()));
+        let uncapped = uncapped.into_iter().map(|row| {
+            let v1::UncappedClient { client, tenant, features, cap, new_tenant } = row;
+            UncappedRow { client: non_empty(client), tenant, features, cap, new_tenant }
+        });
         let denied = denied.into_iter().map(|row| DeniedRow {
             rule: policy_rule_name(row.rule()),
             tenant: row.tenant,
@@ -78,20 +94,25 @@ impl PolicyEffectsOutput {
             exceeded_caps: rows.collect(),
             history_days,
             evicted,
-            has_lockout,
+            uncapped: uncapped.collect(),
+            force_reason,
         }
     }
 
     pub(super) fn text(&self) -> String {
+        let force = self.force_reason.as_ref();
         self.denied_text()
+            + &self.uncapped_text().unwrap_or_default()
             + &self.caps_text()
             + &self.evicted.text("would be evicted by max_duration.")
+            + &force.map_or_default(|reason| to_sentence(reason) + " So it needs --force.\n")
     }
 
     /// Only the parts that name some harm.
     pub(super) fn applied_text(&self) -> String {
         let parts = [
             (!self.denied.is_empty()).then(|| self.denied_text()),
+            self.uncapped_text(),
             (!self.exceeded_caps.is_empty()).then(|| self.caps_text()),
             (!self.evicted.is_empty()).then(|| self.evicted.text("evicted by max_duration.")),
         ];
@@ -102,23 +123,25 @@ impl PolicyEffectsOutput {
         if self.denied.is_empty() {
             return "No running or recent call would lose its access.\n".to_owned();
         }
-        let mut table = new_table(
-            &["TENANT", "CLIENT", "FEATURE", "RULE", "RUNNING CALLS", "LAST REQUEST"],
-            &["RUNNING CALLS"],
-        );
-        for row in &self.denied {
+        let rows = self.denied.iter().map(|row| {
             let last = row.last_request_ms.map(|ms| format!("{} ago", format_rough_duration(ms)));
-            let [client, rule, last] =
-                [&row.client, &row.rule, &last].map(|text| text.as_deref().unwrap_or("-"));
-            table.add_row([
-                &row.tenant,
-                client,
-                row.feature.as_deref().unwrap_or("all"),
-                rule,
-                &row.running_calls.to_string(),
-                last,
-            ]);
-        }
+            [
+                Cell::from(&row.tenant),
+                row.client.as_ref().into(),
+                row.feature.as_deref().unwrap_or("all").into(),
+                row.rule.as_ref().into(),
+                row.running_calls.into(),
+                last.into(),
+            ]
+        });
+        let columns = [
+            Text("Tenant"),
+            Text("Client"),
+            Text("Feature"),
+            Text("Rule"),
+            Number("Running calls"),
+            Text("Last request"),
+        ];
         let running = self.denied.iter().map(|row| row.running_calls).sum();
         let named = self.denied.iter().filter(|row| running == 0 || row.running_calls > 0);
         let tenants = format_list(BTreeSet::from_iter(named.map(|row| &row.tenant)));
@@ -129,8 +152,27 @@ impl PolicyEffectsOutput {
         };
         format!(
             "{calls} of {tenants} would be denied as new calls. Running calls continue.\n{}\n",
-            render_table(&table)
+            format_rows(&columns, rows)
         )
+    }
+
+    fn uncapped_text(&self) -> Option<String> {
+        let rows = self.uncapped.iter().map(|row| {
+            let cap = format!("{} {}", row.cap, row.features);
+            [
+                Cell::from(row.client.as_ref()),
+                (&row.tenant).into(),
+                cap.into(),
+                (&row.new_tenant).into(),
+            ]
+        });
+        let columns = [Text("Client"), Text("Tenant"), Text("Cap"), Text("New tenant")];
+        (!self.uncapped.is_empty()).then(|| {
+            format!(
+                "New calls of these clients leave their cap.\n{}\n",
+                format_rows(&columns, rows)
+            )
+        })
     }
 
     fn caps_text(&self) -> String {
@@ -140,15 +182,22 @@ impl PolicyEffectsOutput {
                 "No use that is known to be a tenant's is above its new cap, {when}.\n"
             );
         }
-        let headers = ["TENANT", "FEATURES", "CAP", "IN USE", "PEAK", "DAYS ABOVE", "DAYS"];
-        let mut table = new_table(&headers, &headers[2..6]);
-        for row in &self.exceeded_caps {
+        let columns = [
+            Text("Tenant"),
+            Text("Features"),
+            Number("Cap"),
+            Number("In use"),
+            Number("Peak"),
+            Number("Days above"),
+            Text("Days"),
+        ];
+        let rows = self.exceeded_caps.iter().map(|row| {
             let days_mark = if row.is_upper_bound { "?" } else { "" };
             // The peaks of a pattern's features may be from different times.
             let peak_mark = if row.features.ends_with('*') { "?" } else { "" };
             let has_days = !row.days_above.is_empty();
             let if_days = |text: String| if has_days { text } else { "-".to_owned() };
-            table.add_row([
+            [
                 row.tenant.clone(),
                 row.features.clone(),
                 row.cap.to_string(),
@@ -156,11 +205,12 @@ impl PolicyEffectsOutput {
                 if_days(format!("{}{peak_mark}", row.peak)),
                 if_days(format!("{}{days_mark}", row.days_above.len())),
                 if_days(format_list(&row.days_above)),
-            ]);
-        }
+            ]
+            .map(Cell::from)
+        });
         format!(
             "Use above the new caps, {when}. Caps deny only new calls.\n{}\n",
-            render_table(&table)
+            format_rows(&columns, rows)
         )
     }
 }

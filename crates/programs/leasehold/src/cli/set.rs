@@ -8,18 +8,18 @@
 //! overrides it.
 
 use clap::{Args, Subcommand, ValueEnum};
+use leasehold_display::Column::{Number, Text};
 use leasehold_display::{
-    UNLIMITED_AUTONOMY_MS, describe_burst_limit, format_duration, new_table, outside_term_name,
-    render_table, set_kind_name, set_state_name,
+    Cell, FEATURES_IN_ROW, UNLIMITED_AUTONOMY_MS, away_name, format_rows, format_table,
+    format_timestamp, outside_term_name, set_kind_name, set_state_name, sets_table,
 };
 use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::burst::{self, BurstUseRow};
-use super::failover::OverrideOutput;
 use super::leaderless::LeaderCheck;
-use super::print::{Code, Effect, print_notice};
+use super::print::{Code, Effect, non_empty, print_notice};
 use super::{AdminTarget, Failure, Output, preview, status, timespan};
 
 #[derive(Debug, Subcommand)]
@@ -156,7 +156,7 @@ pub(super) struct LicenseSetOutput {
     /// The sites that may use a backup set while it is active. Empty if all sites may.
     pub(super) serve_at: Vec<String>,
     /// Who changed the placement, when and why. `null` if it is as in the entitlement.
-    pub(super) placed: Option<OverrideOutput>,
+    placed: Option<OverrideOutput>,
     pub(super) contract_start: String,
     pub(super) contract_end: String,
     pub(super) maintenance_until: String,
@@ -166,6 +166,14 @@ pub(super) struct LicenseSetOutput {
     limit: Option<u64>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     burst_use: Vec<BurstUseRow>,
+}
+
+#[derive(Debug, Serialize)]
+struct OverrideOutput {
+    by: String,
+    reason: String,
+    /// RFC 3339, by the leader's clock. `null` if the time is not known.
+    at: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -192,9 +200,8 @@ pub(super) async fn run(command: SetCommand, output: Output) -> Result<(), Failu
             let target = connection.target().await?;
             let leader_check = LeaderCheck::fetch(&target).await?;
             let sets = fetch_sets(&target).await?;
-            let sets =
-                SetListOutput { sets: sets.into_iter().map(LicenseSetOutput::from).collect() };
-            leader_check.print(output, &sets, |sets| text(&sets.sets))
+            let listed = SetListOutput { sets: sets.iter().cloned().map(Into::into).collect() };
+            leader_check.print(output, &listed, |_| text(&sets))
         }
         SetCommand::Show(options) => {
             show(&options.connection.target().await?, &options.set, None, output).await
@@ -221,14 +228,18 @@ async fn show(
         )));
     };
     let pools = status::fetch(target).await?.pools.into_iter().filter(|pool| pool.set == name);
-    let shown =
-        SetShowOutput { set: set.into(), pools: pools.map(status::PoolStatusRow::from).collect() };
-    leader_check.print_after(output, effect, &shown, |SetShowOutput { set, pools }| {
-        let placed =
-            set.placed.as_ref().map_or("as its entitlement says".to_owned(), OverrideOutput::text);
-        let sets = text(std::slice::from_ref(set));
-        let pools = status::pools_table(pools);
-        format!("{sets}\nplaced {placed}\n\n{pools}")
+    let shown = SetShowOutput {
+        set: set.clone().into(),
+        pools: pools.map(status::PoolStatusRow::from).collect(),
+    };
+    leader_check.print_after(output, effect, &shown, |shown| {
+        let placed = shown.set.placed.as_ref().map(|OverrideOutput { by, reason, at }| {
+            let at = at.as_ref().map_or_default(|at| format!(" since {at}"));
+            let reason = if reason.is_empty() { String::new() } else { format!(": {reason}") };
+            format!("by {by}{at}{reason}")
+        });
+        let placed = placed.as_deref().unwrap_or("as its entitlement says");
+        format!("{}\nplaced {placed}\n\n{}", text(&[set]), status::pools_table(&shown.pools))
     })
 }
 
@@ -316,19 +327,18 @@ impl From<v1::LicenseSet> for LicenseSetOutput {
         Self {
             kind: set_kind_name(set.kind()),
             state: outside_term_name(&set).unwrap_or_else(|| set_state_name(set.state())),
-            away: match set.away() {
-                v1::Away::Unspecified => None,
-                v1::Away::Never => Some("never"),
-                v1::Away::HomeDown => Some("home-down"),
-                v1::Away::Idle => Some("idle"),
-            },
+            away: away_name(set.away()),
             keep: set.keep,
             limit: set.limit,
             burst_use: set.burst_use.into_iter().map(BurstUseRow::from).collect(),
             autonomy_ms: Some(set.autonomy_ms).filter(|ms| *ms != UNLIMITED_AUTONOMY_MS),
-            placed: set.placed.map(OverrideOutput::from),
+            placed: set.placed.map(|v1::Override { by, reason, unix_ms, .. }| OverrideOutput {
+                by,
+                reason,
+                at: format_timestamp(unix_ms),
+            }),
             name: set.name,
-            home: Some(set.home).filter(|home| !home.is_empty()),
+            home: non_empty(set.home),
             covers: set.covers,
             serve_at: set.serve_at,
             contract_start: set.contract_start,
@@ -339,62 +349,21 @@ impl From<v1::LicenseSet> for LicenseSetOutput {
     }
 }
 
-/// Returns a table with one row for each feature. The first row of a set also describes the set.
-pub(super) fn text(sets: &[LicenseSetOutput]) -> String {
+/// The table of sets, the features that it has no room for, and the use of burst sets.
+pub(super) fn text(sets: &[v1::LicenseSet]) -> String {
     if sets.is_empty() {
         return "no license sets: install an entitlement with `leasehold entitlement install \
                 FILE`\n"
             .to_owned();
     }
-    let headers = [
-        "SET",
-        "KIND",
-        "STATE",
-        "HOME",
-        "AWAY",
-        // How long the home site may keep granting while it is isolated: `autonomy_ms`.
-        "AUTONOMY",
-        "COVERS",
-        "CONTRACT",
-        "MAINTENANCE UNTIL",
-        "FEATURE",
-        "UNITS",
-    ];
-    let mut table = new_table(&headers, &["UNITS"]);
-    for set in sets {
-        let mut set_cells = vec![
-            set.name.clone(),
-            set.kind.to_owned(),
-            match set.limit.filter(|_| set.state != "ended") {
-                Some(limit) => describe_burst_limit(limit),
-                None => set.state.to_owned(),
-            },
-            set.home.clone().unwrap_or_else(|| "floating".to_owned()),
-            match (set.away, set.keep) {
-                (None, _) => "-".to_owned(),
-                (Some(away), 0) => away.to_owned(),
-                (Some(away), keep) => format!("{away}, but {keep}"),
-            },
-            match set.autonomy_ms {
-                None => "unlimited".to_owned(),
-                Some(0) => "-".to_owned(),
-                Some(ms) => format_duration(ms),
-            },
-            match (&set.covers[..], &set.serve_at[..]) {
-                ([], _) => "-".to_owned(),
-                (covers, []) => covers.join(", "),
-                (covers, serve_at) => format!("{}, at {}", covers.join(", "), serve_at.join(", ")),
-            },
-            format!("{} to {}", set.contract_start, set.contract_end),
-            set.maintenance_until.clone(),
-        ];
-        for entry in &set.features {
-            let row =
-                [set_cells.clone(), vec![entry.feature.clone(), entry.units.to_string()]].concat();
-            table.add_row(row);
-            // Further rows of the same set leave these cells empty.
-            set_cells.iter_mut().for_each(String::clear);
-        }
+    let mut text = format_table(&sets_table(sets));
+    for set in sets.iter().filter(|set| set.features.len() > FEATURES_IN_ROW) {
+        let rows = set
+            .features
+            .iter()
+            .map(|entry| [Cell::from(&set.name), (&entry.feature).into(), entry.units.into()]);
+        text.extend(["\n", &format_rows(&[Text("Set"), Text("Feature"), Number("Units")], rows)]);
     }
-    render_table(&table) + &burst::section(sets.iter().flat_map(|set| &set.burst_use))
+    let used = sets.iter().flat_map(|set| set.burst_use.iter().cloned().map(BurstUseRow::from));
+    text + &burst::section(&Vec::from_iter(used))
 }

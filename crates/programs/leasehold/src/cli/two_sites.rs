@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use leasehold_display::{new_table, render_table};
+use leasehold_display::{Cell, Column, format_rows};
 use leasehold_wire::v1;
 use serde::Serialize;
 
@@ -75,12 +75,12 @@ pub(super) async fn run(options: TwoSitesOptions, output: Output) -> Result<(), 
     };
     output.print_change(Effect::new(!response.was_so, dry_run), &result, |result| {
         let preview = result.preview.as_ref().map_or_default(PreviewOutput::text);
-        let mut homes = new_table(&["SET", "HOME"], &[]);
-        homes.add_rows(result.homes.iter().map(<[&String; 2]>::from));
+        let rows = result.homes.iter().map(|(set, home)| [set, home].map(Cell::from));
+        let homes = format_rows(&[Column::Text("Set"), Column::Text("Home")], rows);
         if result.homes.is_empty() {
             format!("{preview}{verdict}\n")
         } else {
-            format!("{preview}{}\n{verdict}\n", render_table(&homes))
+            format!("{preview}{homes}\n{verdict}\n")
         }
     })
 }

@@ -16,6 +16,7 @@ reserve = { cpa = 99 }
 reserve_site = 'dew'
 [tenants.named]
 default_for = ['ivr']
+[tenants.default]
 ";
 
 #[test]
@@ -32,12 +33,14 @@ fn an_operator_tries_applies_and_removes_a_policy_and_evicts_a_call() {
 
     let early_call = checkout();
     write("[tenants.acme]\nclients = ['*']\ncap = { cpa = 1 }");
+    assert_refused(&apply, 1, &["needs [tenants.default]"]);
+    write("[tenants.acme]\nclients = ['*']\ncap = { cpa = 1 }\n[tenants.default]");
     let warnings = json_of(&[&apply[..], &["--dry-run"]].concat())["warnings"].to_string();
     assert!(warnings.contains("acme (2 units of cpa, cap 1)"), "{warnings}");
     let receipt = early_call["answer"]["granted"]["receipt"].as_str().unwrap();
     json_of(&["checkin", receipt, "--engines", engines]);
 
-    write("[tenants.acme]\nclients = ['*']");
+    write("[tenants.acme]\nclients = ['*']\n[tenants.default]");
     assert_eq!(json_of(&apply)["unconfirmed_nodes"], json!([]));
     let shown = operate(&["policy", "show"]);
     assert_eq!(shown["tenants"], json!({ "acme": { "clients": ["*"] }, "default": {} }));

@@ -28,7 +28,7 @@ async fn the_tenants_add_up_to_the_bill_of_a_vendor_that_never_learns_their_name
 
     let file = cluster.path("policy.toml").display().to_string();
     let policy = [ACME, BANK].map(|name| format!("[tenants.{name}]\nclients = [\"*\"]\n"));
-    fs::write(&file, policy.concat()).unwrap();
+    fs::write(&file, policy.concat() + "[tenants.default]").unwrap();
     run_admin(&mut cluster, node, &["policy", "apply", &file]).await;
     for (tenant, recognitions) in [(ACME, 20), (BANK, 300), ("undeclared", 4_000)] {
         make_call(&client, tenant, recognitions).await;

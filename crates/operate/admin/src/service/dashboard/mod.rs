@@ -95,7 +95,7 @@ impl Dashboard for DashboardService {
         let is_same = |entry: &v1::DashboardSession| {
             entry.who == name.trim() && entry.role == *role && !entry.invited_by.is_empty()
         };
-        if let Some(earlier) = self.list().find(is_same).filter(|_| *if_missing) {
+        if let Some(earlier) = self.list().filter(is_same).last().filter(|_| *if_missing) {
             let (number, lifetime_ms) = (earlier.number, earlier.ends_in_ms);
             return Ok(Response::new(v1::CreateInvitationResponse {
                 link: None,

@@ -8,21 +8,28 @@ use leasehold_ledger::Ledger;
 use leasehold_ledger::id::{ClientId, FeatureId, PoolId, TenantId};
 use leasehold_ledger::policy::{ActivePolicy, Cap};
 use leasehold_node::actors::history::tenants::days_above_caps;
-use leasehold_node::actors::node_context::NodeContext;
 use leasehold_node::fanout::running_calls::{CallQuery, ClusterCalls, scan_cluster};
 use leasehold_wire::v1;
 
+use super::PolicyService;
+use super::clients::{certificate_names, uncapped_clients, unknown_clients_warning};
 use super::evict::evicted_calls;
 use super::newly_denied::PolicyComparison;
 
 pub(super) async fn predict(
-    context: &NodeContext,
+    PolicyService { context, engines_use_tls, .. }: &PolicyService,
     before: &ActivePolicy,
     changed: &Ledger,
     warnings: &mut Vec<String>,
 ) -> v1::PolicyEffects {
     let after = changed.policy();
-    let found = scan_cluster(context, &query_for_old_calls(after)).await;
+    let query = query_for_old_calls(after);
+    let (found, certificates) =
+        tokio::join!(scan_cluster(context, &query), certificate_names(context));
+    // Without TLS, the linter says that no name matches.
+    if *engines_use_tls {
+        warnings.extend(unknown_clients_warning(changed, &certificates, &found));
+    }
     let new_caps: Vec<(&PoolId, &Cap)> =
         after.caps().iter().filter(|(pool, cap)| before.caps().get(pool) != Some(cap)).collect();
     let comparison = PolicyComparison::new(before, changed, &found);
@@ -52,6 +59,7 @@ pub(super) async fn predict(
     let exceeded = rows.filter(|row| row.units_in_use > row.cap || !row.days_above.is_empty());
     v1::PolicyEffects {
         denied: comparison.newly_denied(),
+        uncapped: uncapped_clients(before, after, &found),
         exceeded_caps: exceeded.collect(),
         evicted: evicted_calls(&found, |id, client| name_of(tenant_under(after, id, client))),
         silent_nodes: found.silent_nodes,

@@ -9,8 +9,10 @@
 //! | `parse`, `render` | the policy's file, and the difference between two policies |
 //! | `warnings`, `suggestion` | likely mistakes |
 //! | `effects`, `newly_denied` | what a change means for running and recent calls, and the history |
+//! | `clients` | unknown clients, and those that would leave their cap |
 //! | `evict` | orders to take licenses back |
 
+mod clients;
 mod effects;
 mod evict;
 mod newly_denied;
@@ -21,13 +23,12 @@ mod suggestion;
 mod tests;
 mod warnings;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use leasehold_actor::CancellationToken;
 use leasehold_analysis::preview;
-use leasehold_display::{format_list, is_lockout};
+use leasehold_display::policy_force_reason;
 use leasehold_ledger::command::{Command, CommandRefusal};
 use leasehold_ledger::id::ShortText;
 use leasehold_ledger::policy::{ActivePolicy, Policy};
@@ -51,6 +52,9 @@ pub(super) use warnings::{strict_caps_warning, strictly_capped_tenants};
 /// Enough for the units of a dead node to be released, unless they have an autonomy.
 const MAX_WAIT_MS: u64 = 300_000;
 const NO_LEADER: &str = "this node knows no leader, so the cluster may have a newer policy";
+const NEEDS_DEFAULT: &str = "a policy with clients = [\"*\"] needs [tenants.default], because a client \
+    avoids its tenant's rules by naming no tenant. Add that table, with `features = []` to deny such \
+    calls, with a `cap` to limit them, or empty to allow them";
 
 #[derive(Clone)]
 pub struct PolicyService {
@@ -101,18 +105,22 @@ impl Policies for PolicyService {
         };
         let PolicyPlan { before, after, command, changes, mut warnings } =
             self.plan(file.policy, if_revision.or(file.replaces_revision)).await?;
+        if file.lacks_default && !changes.is_empty() {
+            return Err(Status::invalid_argument(NEEDS_DEFAULT));
+        }
         let mut revision = before.revision();
         let mut response = v1::ApplyPolicyResponse::default();
         if dry_run {
             warnings.extend(self.staleness_warning().await);
             warnings.extend(effects::new_tenants_warning(&before, after.policy()));
-            response.effects =
-                Some(effects::predict(&self.context, &before, &after, &mut warnings).await);
+            response.effects = Some(effects::predict(self, &before, &after, &mut warnings).await);
         } else {
             if !changes.is_empty() {
-                let effects = effects::predict(&self.context, &before, &after, &mut warnings).await;
-                if !force {
-                    refuse_lockout(&effects)?;
+                let effects = effects::predict(self, &before, &after, &mut warnings).await;
+                if let Some(reason) = policy_force_reason(&effects).filter(|_| !force) {
+                    return Err(Status::failed_precondition(format!(
+                        "{reason}: --dry-run lists them. To apply it anyway, add --force"
+                    )));
                 }
                 commit_order(&self.context, order, command).await?;
                 revision = after.policy().revision();
@@ -239,18 +247,6 @@ impl PolicyService {
     async fn staleness_warning(&self) -> Option<String> {
         self.context.leader_with_quorum().await.is_none().then(|| NO_LEADER.to_owned())
     }
-}
-
-fn refuse_lockout(effects: &v1::PolicyEffects) -> Result<(), Status> {
-    let locked_out = effects.denied.iter().filter(|row| is_lockout(row.rule()));
-    let clients = format_list(BTreeSet::from_iter(locked_out.map(|row| row.client.as_str())));
-    if clients.is_empty() {
-        return Ok(());
-    }
-    Err(Status::failed_precondition(format!(
-        "this policy would deny calls that {clients} made lately: --dry-run lists them. To apply it \
-         anyway, add --force"
-    )))
 }
 
 fn read_request(request: &v1::ApplyPolicyRequest) -> Result<PolicyFile, Status> {

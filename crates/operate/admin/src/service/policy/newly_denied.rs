@@ -17,7 +17,7 @@ use leasehold_wire::v1;
 
 use super::effects::tenant_under;
 
-const MAX_ROWS: usize = 1_000;
+pub(super) const MAX_ROWS: usize = 1_000;
 
 pub(super) struct PolicyComparison<'a> {
     before: &'a ActivePolicy,

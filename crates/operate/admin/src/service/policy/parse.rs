@@ -11,7 +11,9 @@ use std::str::FromStr;
 
 use leasehold_display::parse_duration_ms;
 use leasehold_ledger::id::{InvalidId, ShortText};
-use leasehold_ledger::policy::{ANY_CLIENT, Policy, PolicyError, TenantRules};
+use leasehold_ledger::policy::{
+    ANY_CLIENT, DEFAULT_TENANT, Policy, PolicyError, SharedClients, TenantRules,
+};
 use leasehold_ledger::units::Units;
 use leasehold_types::file_text;
 use leasehold_types::limits::{POLICY_BYTES_MAX, POLICY_FILE_BYTES_MAX};
@@ -25,6 +27,8 @@ use super::suggestion::did_you_mean;
 pub(super) struct PolicyFile {
     pub policy: Policy,
     pub replaces_revision: Option<u64>,
+    /// The file has the client `*`, but no `[tenants.default]`. Only a stored policy may be like that.
+    pub lacks_default: bool,
 }
 
 /// The error is one line with `name`, the line of the first mistake, and its cause.
@@ -102,7 +106,17 @@ fn read_document(text: &str) -> Result<PolicyFile, Mistake> {
     for rules in file.policy.tenants.values_mut() {
         rules.has_soft_caps = has_soft_caps && !rules.cap.is_empty();
     }
+    let mut clients = file.policy.tenants.values().flat_map(|rules| &rules.clients);
+    let has_any_client = clients.any(|client| client.as_str() == ANY_CLIENT);
+    file.lacks_default = has_any_client && !file.policy.tenants.contains_key(DEFAULT_TENANT);
     file.policy.confine_clients();
+    // Records an empty `[tenants.default]`, so that `policy show` prints it.
+    if let Some(default) = file.policy.tenants.get_mut(DEFAULT_TENANT)
+        && has_any_client
+        && *default == TenantRules::default()
+    {
+        default.shared_clients = Some(SharedClients::Allowed);
+    }
     Ok(file)
 }
 

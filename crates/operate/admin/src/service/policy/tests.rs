@@ -2,14 +2,19 @@
 //! the commands at a real node.
 
 use std::assert_matches;
+use std::collections::BTreeSet;
 
+use leasehold_display::policy_force_reason;
 use leasehold_ledger::command::Command;
 use leasehold_ledger::id::ClientId;
 use leasehold_ledger::policy::{CallTag, Policy};
 use leasehold_ledger::testing::fixture::{apply_ok, two_node_ledger};
 use leasehold_ledger::{Ledger, TenantCommand};
+use leasehold_node::fanout::running_calls::{CallGroup, ClusterCalls};
 use leasehold_types::limits::POLICY_BYTES_MAX;
+use leasehold_wire::v1;
 
+use super::clients::{uncapped_clients, unknown_clients_warning};
 use super::evict::cutoff_and_wait_ms;
 use super::parse::parse_policy_file;
 use super::render::{differences, render_tenants};
@@ -131,6 +136,56 @@ fn a_listed_client_stays_within_its_tenants() {
         assert!(policy.unconfined_clients().is_empty(), "{more}");
         let shown = parse(render_tenants(&policy.to_policy())).unwrap();
         assert_eq!(ledger_with(shown).policy(), policy, "{more}");
+    }
+}
+
+#[test]
+fn a_file_with_any_client_needs_the_default_tenant_which_is_printed_again() {
+    let lacks_default = |text: &str| parse_policy_file("p", text.as_bytes()).unwrap().lacks_default;
+    assert!(lacks_default("tenants.a.clients = ['*']"));
+    assert!(!lacks_default("tenants.a.clients = ['ivr']"));
+    let ledger = ledger_with(parse("tenants.a.clients = ['*']\ntenants.default = {}").unwrap());
+    assert!(!lacks_default(&render_tenants(&ledger.policy().to_policy())));
+}
+
+#[test]
+fn an_unknown_client_gets_a_warning_with_the_near_name() {
+    let certificates = BTreeSet::from(["engine".to_owned()]);
+    let warning = |client: &str| {
+        let ledger = ledger_with(parse(format!("tenants.a.clients = ['{client}']")).unwrap());
+        unknown_clients_warning(&ledger, &certificates, &ClusterCalls::default())
+    };
+    assert_eq!([warning("engine"), warning("*")], [None, None]);
+    assert!(warning("Engine").unwrap().contains("`Engine` (did you mean `engine`?)"));
+    assert!(warning("engine;dialer").unwrap().contains("`engine;dialer`. "));
+}
+
+#[test]
+fn taking_an_active_client_out_of_its_cap_needs_force() {
+    const CAPPED: &str = "tenants.a = { default_for = ['ivr'], cap.cpa = 2 }\n";
+    let typo = CAPPED.replace("ivr", "Ivr");
+    for (text, needs_force) in [
+        (typo.clone(), true),
+        (format!("{typo}tenants.default.cap.cpa = 3"), true),
+        (format!("{typo}tenants.default.cap.cpa = 2"), false),
+        (CAPPED.replace("tenants.a", "tenants.b"), false),
+        (CAPPED.replace('2', "9"), false),
+    ] {
+        let mut ledger = ledger_with(parse(CAPPED).unwrap());
+        let before = ledger.policy().clone();
+        let policy = parse(&text).unwrap();
+        apply_ok(&mut ledger, &Command::Tenants(TenantCommand::SetPolicy { after: 1, policy }));
+        let group = CallGroup {
+            client_name: "ivr".to_owned(),
+            calls_by_features: [(["cpa".parse().unwrap()].into(), 1)].into(),
+            ..CallGroup::default()
+        };
+        let key = (before.tenant_id("a").unwrap(), Some(ClientId::from_name("ivr")));
+        let calls = ClusterCalls { groups: [(key, group)].into(), ..ClusterCalls::default() };
+        let uncapped = uncapped_clients(&before, ledger.policy(), &calls);
+        let reason = policy_force_reason(&v1::PolicyEffects { uncapped, ..Default::default() });
+        let expected = "this policy would take the calls of ivr out of their cap";
+        assert_eq!(reason.as_deref(), needs_force.then_some(expected), "{text}");
     }
 }
 

@@ -10,8 +10,8 @@ use super::{MonitoredCluster, cluster_settings};
 use crate::node_ids::next_node;
 
 const FEATURE: &str = "cpa";
-const POLICY: &str = "[tenants.menu]\nclients = ['*']\nreserve = { cpa = 8 }\n";
-const CAP_POLICY: &str = "[tenants.dialer]\nclients = ['*']\ncap = { cpa = 2 }\n";
+const POLICY: &str = "[tenants.menu]\nclients = ['*']\nreserve = { cpa = 8 }\n[tenants.default]";
+const CAP_POLICY: &str = "[tenants.dialer]\nclients = ['*']\ncap = { cpa = 2 }\n[tenants.default]";
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread")]

@@ -114,7 +114,7 @@ async fn form_and_enroll(deployment: &mut Deployment) -> LicenseNode {
     vendor.start(&[]).await.unwrap();
     let policy = format!(
         "[tenants.menu]\nclients = ['*']\nreserve = {{ '{RECOGNITION}' = 20 }}\n\
-         [tenants.dialer]\nclients = ['*']\ncap = {{ cpa = {DIALER_CAP} }}\n"
+         [tenants.dialer]\nclients = ['*']\ncap = {{ cpa = {DIALER_CAP} }}\n[tenants.default]"
     );
     std::fs::write(deployment.path("policy.toml"), policy).unwrap();
     let enroll =

@@ -112,7 +112,7 @@ impl Scene {
             History::Fresh => {}
             History::Capped => {
                 let policy = format!(
-                    "[tenants.acme]\nclients = [\"*\"]\ncap = {{ {FEATURE:?} = {UNITS} }}\n"
+                    "[tenants.acme]\nclients = [\"*\"]\ncap = {{ {FEATURE:?} = {UNITS} }}\n[tenants.default]"
                 );
                 cluster.apply_policy(1, &policy).await;
                 engines = engines.with_tenant("acme");

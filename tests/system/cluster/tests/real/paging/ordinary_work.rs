@@ -67,7 +67,8 @@ async fn a_rolling_restart_and_a_policy_are_no_page_and_leave_the_numbers_exact(
     let policy = r#"[tenants]
         bank = { clients = ["*"], reserve = { "asr.tier1" = 32 } }
         dialer = { clients = ["*"], cap = { "asr.tier1" = 2 } }
-        hung = { clients = ["*"] }"#;
+        hung = { clients = ["*"] }
+        default = {}"#;
     cluster.apply_policy(1, policy).await;
     let config = cluster.engine_config(&NODES, "");
     let client = Client::connect(&config).unwrap();

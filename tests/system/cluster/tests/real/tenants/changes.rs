@@ -25,6 +25,7 @@ async fn a_harmful_change_names_who_would_be_denied_and_can_be_undone() {
         ("= 1", "= 10", "reserved_for_others"),
         ("asr.*", "tts.*", "feature_not_allowed"),
         ("acme", "acme2", "engines still use the removed tenants acme"),
+        ("engine", "Engine", "`Engine` (did you mean `engine`?)"),
         ("engine", "Engine", "2 running calls of acme would be denied"),
     ] {
         std::fs::write(&file, POLICY.replace(old, new)).unwrap();
@@ -60,7 +61,7 @@ async fn a_harmful_change_names_who_would_be_denied_and_can_be_undone() {
 async fn a_misspelled_tenant_is_counted_apart_and_one_process_of_a_fleet_is_evicted() {
     let mut cluster = Cluster::start(ClusterSettings::quick(), 2, &[(ASR, 10)]).await;
     cluster
-        .apply_policy(1, "tenants.acme.clients = ['*']\ntenants.bank.default_for = ['engine']")
+        .apply_policy(1, "tenants.acme.clients = ['*']\ntenants.bank.default_for = ['engine']\ntenants.default = {}")
         .await;
     let [healthy, hung] =
         [(); 2].map(|()| EngineGroup::new().client(&cluster.engine_config(&[1], "")));

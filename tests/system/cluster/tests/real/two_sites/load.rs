@@ -19,8 +19,7 @@ pub(super) const UNITS: (&str, u64) = ("asr.tier1", 40);
 pub(crate) const PRODUCTION_MARKER: (&str, u64) = ("marker.production", 2);
 pub(crate) const SPARE_MARKER: (&str, u64) = ("marker.spare", 2);
 /// The phone lines use 36 units, and all belong to this tenant.
-pub(super) const POLICY: &str =
-    "soft_caps = true\n[tenants.acme]\nclients = [\"*\"]\ncap = { \"asr.tier1\" = 38 }\n";
+pub(super) const POLICY: &str = "soft_caps = true\n[tenants.acme]\nclients = [\"*\"]\ncap = { \"asr.tier1\" = 38 }\n[tenants.default]";
 /// Each site has this many engines with long calls, and as many with short ones.
 const ENGINES: [(&str, usize, CallPattern); 2] = [("east", 4, LONG_CALLS), ("west", 2, WEST_CALLS)];
 const LONG_CALLS: CallPattern = CallPattern {
