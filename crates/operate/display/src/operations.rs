@@ -40,7 +40,7 @@ operations! {
     CreateInvitation: Admin, "invite", "name";
     DrainSite: Operator, "drain site", "site";
     EndSession: Admin, "revoke the access of", "name";
-    Enrol: Admin, "enroll with the vendor";
+    Enrol: Admin, "ask to enroll with the vendor";
     Evict: Operator, "evict calls";
     ExportReport: Operator, "export report";
     FenceNode: Operator, "fence node", "node_id";

@@ -150,15 +150,6 @@ pub fn set_kind_name(kind: SetKind) -> &'static str {
     }
 }
 
-/// The kind of a license set on the dashboard. Only the fallback differs from the name.
-#[must_use]
-pub fn set_kind_label(kind: SetKind) -> &'static str {
-    match kind {
-        SetKind::Unspecified => "production",
-        SetKind::Production | SetKind::Backup | SetKind::Burst => set_kind_name(kind),
-    }
-}
-
 /// The state of a license set on the command line.
 #[must_use]
 pub fn set_state_name(state: SetState) -> &'static str {

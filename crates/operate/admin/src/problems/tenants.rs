@@ -21,7 +21,7 @@ pub(crate) fn collect(ledger: &Ledger) -> impl Iterator<Item = Problem> {
 fn escape(ledger: &Ledger) -> Option<Problem> {
     let clients = format_list(ledger.policy().unconfined_clients());
     let cause = format!("the stored policy lets {clients} leave all limits by naming no tenant");
-    let advice = "Apply it again with `leasehold policy show | leasehold policy apply -`";
+    let advice = "Apply it again with `leasehold policy show | leasehold policy apply -`, or with what that asks for";
     (!clients.is_empty()).then(|| Problem::new(Kind::PolicyEscape, cause, advice))
 }
 

@@ -141,6 +141,11 @@ async fn preview_effects(
     if let OperatorAction::EndSession { number } = action {
         return Ok((revocation_blocks(context, *number).await?, false));
     }
+    if *action == OperatorAction::SyncWithVendor && context.overview.cloud.report_under_way > 0 {
+        let text = "An earlier report has no reply yet. The cluster first sends it again, and then a second one with \
+                    the usage since. The page Vendor shows both.";
+        return Ok((vec![Block::text(text)], false));
+    }
     let Some(preview) = fetch_preview(context, action).await? else {
         return Ok((Vec::new(), false));
     };

@@ -1,6 +1,7 @@
 //! The timeline of a lost contact with the vendor: the last accepted report, the attempts since, and
 //! the contact deadline.
 
+use leasehold_display::{contact_left_ms, is_accepted};
 use leasehold_health::ClusterOverview;
 use leasehold_pages::Tone;
 use leasehold_pages::incident::Step;
@@ -13,10 +14,7 @@ pub(super) fn steps(overview: &ClusterOverview) -> Vec<Step> {
     let step = |exchange: &VendorExchange, tone, text: &str| {
         past_step(overview, exchange.unix_ms, tone, text.to_owned())
     };
-    // Only these verdicts count as contact.
-    let is_accepted =
-        |exchange: &VendorExchange| ["accepted", "fork"].contains(&&*exchange.verdict);
-    let accepted = cloud.exchanges.iter().rposition(is_accepted);
+    let accepted = cloud.exchanges.iter().rposition(|exchange| is_accepted(&exchange.verdict));
     let (earlier, failed) = cloud.exchanges.split_at(accepted.map_or(0, |index| index + 1));
     let failure = |exchange: &VendorExchange, which: &str| {
         let outcome = if exchange.verdict.is_empty() { "failed" } else { "was rejected" };
@@ -31,7 +29,7 @@ pub(super) fn steps(overview: &ClusterOverview) -> Vec<Step> {
     let stop = "Without an accepted report, nodes grant no new licenses".to_owned();
     match cloud.contact() {
         ContactState::Current | ContactState::Overdue => {
-            let in_ms = cloud.contact_limit_ms.saturating_sub(cloud.contact_age_ms);
+            let in_ms = contact_left_ms(cloud);
             steps.push(future_step(in_ms, Tone::Plain, stop));
         }
         ContactState::Lapsed => steps.push(Step::new("now", Tone::Bad, stop)),

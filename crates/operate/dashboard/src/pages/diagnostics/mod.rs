@@ -8,7 +8,7 @@ mod causes;
 mod matrix;
 
 use leasehold_display::{
-    diagnostic_result_cell, diagnostic_runs_table, diagnostic_steps_table, format_list,
+    Operation, diagnostic_result_cell, diagnostic_runs_table, diagnostic_steps_table, format_list,
     format_rough_duration, ms_since, to_sentence,
 };
 use leasehold_pages::Column::Text;
@@ -56,7 +56,7 @@ fn start_run_blocks(context: &PageContext) -> Vec<Block> {
                 node and to the vendor. It changes nothing, and takes up to 15 seconds. In a \
                 terminal: `leasehold doctor --all`";
     let submit = "Run the checks";
-    let start = match context.missing_role("Diagnostics/RunDiagnostics") {
+    let start = match context.missing_role(Operation::RunDiagnostics) {
         None => {
             let choices = [("all", "every node"), ("here", "this node only")];
             let choices = choices.map(|(value, label)| (value.to_owned(), label.to_owned())).into();

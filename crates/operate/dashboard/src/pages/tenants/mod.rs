@@ -20,6 +20,7 @@ use leasehold_wire::v1::{self, TenantOrder, WarningKind};
 use tonic::Status;
 
 use super::PageContext;
+use crate::view::problem::problem_view;
 use crate::view::result_section;
 
 const TITLE: &str = "Tenants";
@@ -148,9 +149,8 @@ fn policy_concerns(context: &PageContext) -> Option<Block> {
                 | WarningKind::PolicyUnconfirmed
         )
     });
-    let concerns: Vec<ConcernView> = warnings
-        .map(|warning| ConcernView::new(Tone::Warn, context.sentence(&warning.text), ""))
-        .collect();
+    let concerns: Vec<ConcernView> =
+        warnings.map(|warning| problem_view(context, warning.into())).collect();
     (!concerns.is_empty()).then_some(Block::Concerns(concerns))
 }
 
