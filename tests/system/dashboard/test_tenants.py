@@ -79,7 +79,7 @@ def test_a_tenant_shows_its_use_against_its_cap_and_reservation(
     person.sees("dialer", within="#table-holders")
     person.sees_no("phone-menu", within="#table-holders")
     person.go_to("Denials")
-    person.sees(re.compile("dialer.*cap reached"), within="#last-denials")
+    person.sees(re.compile("dialer.*QUOTA: cap"), within="#last-denials")
 
 
 @pytest.mark.full

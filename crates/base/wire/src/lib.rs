@@ -6,6 +6,7 @@
 //!
 //! Each version may add fields, enum values and methods here.
 
+pub mod cause;
 #[doc(hidden)]
 pub mod codec;
 

@@ -174,7 +174,9 @@ impl CallerHealth {
         let Verdict { ref call, is_counted, is_certain } = *verdict;
         // An earlier leader may have counted an eviction of which this one sees only late news.
         let is_new = is_counted && (is_certain || call.failure == CallFailure::Denied);
-        if let Some(rule) = call.rule.filter(|_| is_new) {
+        // A cap or a reservation is not to blame for the units that a failed node holds.
+        let is_by_failure = call.is_below_limit && call.cause == Some(Cause::Frozen);
+        if let Some(rule) = call.rule.filter(|_| is_new && !is_by_failure) {
             self.policy_denials.count(self.as_of_s, call.tenant, rule);
         }
         if let Some(minute) = self.minutes.back_mut() {
@@ -243,5 +245,27 @@ fn add_group(groups: &mut Vec<HarmedCalls>, added: HarmedCalls, max_groups: usiz
         groups.push(added);
     } else {
         add_group(groups, added.anonymous(), usize::MAX);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::recorder::shortage::tests::denied;
+
+    #[test]
+    fn frozen_permits_harm_a_caller_and_do_not_count_as_a_full_cap() {
+        for (cause, is_harmed, full_caps) in [(Cause::Cap, false, 1), (Cause::Frozen, true, 0)] {
+            let call = CallRecord {
+                rule: Some(PolicyRule::CapReached),
+                cause: Some(cause),
+                is_below_limit: cause == Cause::Frozen,
+                ..denied(1)
+            };
+            let mut health = CallerHealth::default();
+            let verdict = Verdict { call, is_counted: true, is_certain: true };
+            assert_eq!(health.count_verdict(&verdict), is_harmed);
+            assert_eq!(health.policy_denials.iter().count(), full_caps);
+        }
     }
 }

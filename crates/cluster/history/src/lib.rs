@@ -12,6 +12,7 @@ mod block;
 pub mod calendar;
 pub mod capacity;
 mod column;
+pub mod denial_log;
 mod health;
 mod policy_denials;
 pub mod query;
@@ -104,7 +105,7 @@ impl MinuteRecord {
         Self { state: self.state.clone(), ..Self::default() }
     }
 
-    /// Drops the names and addresses of engines, which no node writes to its disk.
+    /// Drops the names and addresses of engines, which no node writes to its data directory.
     #[must_use]
     pub fn without_clients(mut self) -> Self {
         if let Some(state) = &mut self.state {

@@ -5,11 +5,11 @@
 
 use std::fmt;
 
+use leasehold_wire::cause::describe_denial;
 use leasehold_wire::v1::{DenialCause, Denied, PolicyRule, Reason};
 
-use crate::cause::describe_cause;
 use crate::config::InvalidConfig;
-use crate::rule::{describe_rule, is_eviction};
+use crate::rule::is_eviction;
 
 /// A node's definite answer that it granted nothing. With [`PolicyRule::CapReached`], the numbers
 /// of units are those of the tenant and its cap.
@@ -59,7 +59,7 @@ impl Denial {
         self.rule
     }
 
-    /// What is behind the denial, for people. [`describe_cause`] has its advice.
+    /// What is behind the denial, for people. [`describe_denial`] has its advice.
     #[must_use]
     pub fn cause(&self) -> DenialCause {
         self.cause
@@ -103,14 +103,14 @@ impl fmt::Display for Denial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let rule = self.rule();
         let is_cap = rule == Some(PolicyRule::CapReached);
-        let exceeds_cap = is_cap && self.retry_after_ms == 0 && self.feature.is_some();
-        let cause = describe_cause(self.cause).filter(|_| !exceeds_cap);
-        f.write_str(match (cause, rule) {
-            _ if exceeds_cap => "this checkout alone exceeds the tenant's cap",
-            (Some(cause), _) => cause.meaning,
-            (None, Some(rule)) => describe_rule(rule),
-            (None, None) => describe_reason(self),
-        })?;
+        let has_cause = self.cause != DenialCause::Unspecified;
+        let text = describe_denial(self.reason, rule.unwrap_or_default(), self.cause);
+        f.write_str(text.meaning)?;
+        let has_idle_units =
+            self.units_in_use.saturating_add(self.units_frozen) < self.units_entitled;
+        if self.reason == Reason::Exhausted && has_idle_units && !has_cause && rule.is_none() {
+            f.write_str(" here")?;
+        }
         if let Some(feature) = &self.feature {
             write!(f, ": feature `{feature}`")?;
         }
@@ -148,38 +148,7 @@ impl fmt::Display for Denial {
         } else if self.reason == Reason::NotEntitled && self.units_entitled == 0 {
             f.write_str("; is its name misspelled? `leasehold set list` shows all features")?;
         }
-        cause.map_or(Ok(()), |cause| write!(f, ". {}", cause.advice))
-    }
-}
-
-fn describe_reason(denial: &Denial) -> &'static str {
-    match denial.reason {
-        Reason::Unspecified => "the node gave a reason that this SDK does not know",
-        Reason::Exhausted
-            if denial.units_in_use.saturating_add(denial.units_frozen) < denial.units_entitled =>
-        {
-            "no unit is free here"
-        }
-        Reason::Exhausted => "no unit is free",
-        Reason::NoEntitlement => "the cluster has no entitlement: install one",
-        // `NotEntitled` has three causes, which the other fields of the denial tell apart.
-        Reason::NotEntitled if denial.retry_after_ms > 0 => {
-            "all units are for another site, or in a backup set on standby"
-        }
-        Reason::NotEntitled if denial.units_entitled > 0 => "one checkout never gets so many units",
-        Reason::NotEntitled => "the entitlement does not grant this at the node's site",
-        Reason::Quota => "the client has reached the operator's limit for one client",
-        Reason::ContractEnded => "the contract has ended",
-        Reason::MaintenanceEnded => "the engine was built after software maintenance ended",
-        Reason::ContactLapsed => "the vendor has not been reached for too long",
-        Reason::CutOff => "the node can't reach the leader",
-        Reason::Draining => "the node is being stopped, or an operator has drained its site",
-        Reason::Quarantined => "an operator has fenced the node, so it grants nothing",
-        Reason::NotReady => "this node can't serve the request now, but another one may",
-        Reason::ReceiptInvalid => "the receipt is of another cluster or client, or was altered",
-        Reason::ReceiptExpired => "the receipt's checkout has ended",
-        Reason::RequestReused => "the request id was used before with other content",
-        Reason::BadRequest => "the request is outside its limits",
+        if has_cause { write!(f, ". {}", text.advice) } else { Ok(()) }
     }
 }
 

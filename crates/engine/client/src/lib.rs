@@ -41,7 +41,6 @@
 //! The client does not stop an engine whose license has expired. The engine may finish the running
 //! phone call, and must start nothing new with that license.
 
-mod cause;
 mod certificate_watch;
 mod check;
 mod client;
@@ -65,7 +64,6 @@ mod task;
 mod trust;
 mod usage;
 
-pub use cause::{CauseText, describe_cause};
 pub use check::{ClusterCheck, UsableFeature};
 pub use client::{CheckoutOptions, Client, ClientStatus};
 pub use config::{
@@ -76,12 +74,13 @@ pub use error::{CheckError, CheckinError, CheckoutError, ConnectError, Denial, U
 pub use guard::{Guard, GuardProbe, GuardState};
 pub use leasehold_transport::PemSource;
 pub use leasehold_types::proof::{InvalidVendorKeys, VendorKeys};
+pub use leasehold_wire::cause::{CauseText, describe_cause, describe_denial, describe_rule};
 pub use leasehold_wire::v1::{DenialCause, PolicyRule, Reason};
 #[doc(hidden)]
 pub use mailbox::{CheckoutResult, CheckoutTicket, ResultSink};
 pub use nodes::unknown_site_warning;
 pub use observer::{Observer, Use};
-pub use rule::{describe_rule, rule_name};
+pub use rule::rule_name;
 pub use usage::Usage;
 
 /// Compiles the examples in the documentation.

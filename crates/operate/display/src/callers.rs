@@ -4,15 +4,10 @@
 //! A count that is not exact is what the nodes have seen, and the true number may differ. Commands
 //! show it as `4?`. An inexact 0 is shown as `?`, because a reader takes any 0 for "none".
 
-use leasehold_client::describe_cause;
-use leasehold_wire::v1::{
-    self, CallCount, CallerCondition, DenialCause, DeniedCaller, PolicyRule, Reason,
-};
+use leasehold_wire::cause::{CauseText, describe_failure};
+use leasehold_wire::v1::{self, CallCount, CallerCondition, DenialCause, PolicyRule, Reason};
 
-use crate::{
-    cause_advice, cause_name, describe_reason, format_count, format_duration, format_list,
-    is_intended_denial, is_lost_call, policy_rule_name, reason_name,
-};
+use crate::{format_count, format_duration, format_list, policy_rule_name, reason_name};
 
 /// The footnote of a table that has an inexact count.
 pub const INEXACT_COUNT_NOTE: &str = "? marks a count that is not exact: it is what the nodes have \
@@ -168,25 +163,9 @@ pub fn harmed_calls_cause(group: &v1::HarmedCalls) -> DenialCause {
     DenialCause::try_from(group.cause.cast_signed()).unwrap_or_default()
 }
 
-/// What the policy has done to a group of callers, and what an operator can do.
-fn policy_cause_and_advice(group: &v1::HarmedCalls) -> Option<(&'static str, &'static str)> {
-    const CORRECT: &str = "Correct the policy or the engines. `leasehold policy apply --revision N` restores an earlier policy.";
-    Some(match harmed_calls_rule(group) {
-        PolicyRule::TenantNotAllowed => {
-            ("the call names no tenant that the policy allows this client", CORRECT)
-        }
-        PolicyRule::FeatureNotAllowed => {
-            ("the policy does not allow the tenant this feature", CORRECT)
-        }
-        PolicyRule::ReservedForOthers => (
-            "the policy reserves all units that are left for other tenants",
-            "Reserve fewer units, or start the nodes that have failed.",
-        ),
-        PolicyRule::Unspecified
-        | PolicyRule::CapReached
-        | PolicyRule::Evicted
-        | PolicyRule::TooOld => return None,
-    })
+fn harmed_calls_text(group: &v1::HarmedCalls) -> CauseText {
+    let (rule, cause) = (harmed_calls_rule(group), harmed_calls_cause(group));
+    describe_failure(group.has_lost_license, harmed_calls_reason(group), rule, cause)
 }
 
 /// A group of calls with its feature, client and reason, such as `2 callers went without asr.tier1
@@ -198,113 +177,24 @@ pub fn describe_harmed_calls(group: &v1::HarmedCalls) -> String {
         "" => String::new(),
         client => format!(" (client {client})"),
     };
-    let meaning = describe_cause(harmed_calls_cause(group)).map(|cause| cause.meaning);
-    let meaning = meaning.or(policy_cause_and_advice(group).map(|(meaning, _)| meaning));
-    let code =
-        policy_rule_name(harmed_calls_rule(group)).or(harmed_calls_reason(group).map(reason_name));
-    if let Some((meaning, code)) = meaning.zip(code) {
-        return format!("{harm}{client}: {meaning} ({code})");
+    if !group.rejection.is_empty() {
+        return format!("{harm}{client}: {}", group.rejection);
     }
-    let cause = match harmed_calls_reason(group) {
-        // The SDK's text for this reason ends with a hint for the engine's developer.
-        Some(Reason::NotEntitled) => {
-            "no set in force at the node's site has these units (NOT_ENTITLED)".to_owned()
-        }
-        Some(reason) => format!("{} ({})", describe_reason(reason), reason_name(reason)),
-        None if !group.rejection.is_empty() => group.rejection.clone(),
-        None if group.has_lost_license => {
-            "no renewal or check-in reached a node in time".to_owned()
-        }
-        None => "no request reached a node".to_owned(),
-    };
-    format!("{harm}{client}: {cause}")
+    // With a cause, the rule is not what has denied the call: a cap with frozen units is not reached.
+    let rule = policy_rule_name(harmed_calls_rule(group)).filter(|_| group.cause == 0);
+    let code = rule.or(harmed_calls_reason(group).map(reason_name));
+    let code = code.map_or_default(|code| format!(" ({code})"));
+    format!("{harm}{client}: {}{code}", harmed_calls_text(group).meaning)
 }
+
+/// For engines whose certificate has kept them from reaching a node.
+pub(crate) const REJECTION_ADVICE: &str =
+    "Give these engines a new certificate, unless you have revoked theirs on purpose.";
 
 /// What an operator can do for a group of calls.
 #[must_use]
 pub fn harmed_calls_advice(group: &v1::HarmedCalls) -> &'static str {
-    if !group.rejection.is_empty() {
-        return "Give these engines a new certificate, unless you have revoked theirs on purpose.";
-    }
-    if let Some(cause) = describe_cause(harmed_calls_cause(group)) {
-        return if harmed_calls_rule(group) == PolicyRule::CapReached {
-            "They become free by themselves, usually within a minute. `soft_caps` in the policy bridges that time."
-        } else {
-            cause.advice
-        };
-    }
-    if let Some((_, advice)) = policy_cause_and_advice(group) {
-        return advice;
-    }
-    let Some(reason) = harmed_calls_reason(group) else {
-        return "Check whether the client's engines hang, or can't reach the nodes.";
-    };
-    match reason {
-        Reason::Exhausted => "See the denials, and the calls that hold the units.",
-        Reason::NoEntitlement => "Install the entitlement from your vendor.",
-        Reason::NotEntitled => {
-            "Check the feature's name in the engine, and which sites may use its license sets. If \
-             no set has the feature, buy it."
-        }
-        Reason::Quota => "Check whether the client leaks units. If not, raise its limit.",
-        Reason::ContractEnded => cause_advice(DenialCause::ContractEnded),
-        Reason::MaintenanceEnded => {
-            "Roll the engines back to an older build, or renew the software maintenance."
-        }
-        Reason::ContactLapsed => "Repair the connection to the vendor, and send a report.",
-        Reason::CutOff => cause_advice(DenialCause::NoLeader),
-        Reason::NotReady => {
-            "Check that the nodes have a leader and enough processor time, and that the engines can \
-             reach the nodes of other sites."
-        }
-        Reason::Draining | Reason::Quarantined => {
-            "The engines asked only nodes that were stopping, drained or fenced. Check that they \
-             know and can reach other nodes."
-        }
-        Reason::ReceiptInvalid => {
-            "Check whether the name in the engines' certificate changed while calls ran, and \
-             whether the engines use nodes of another cluster."
-        }
-        Reason::ReceiptExpired => {
-            "The engines renewed too late. Check them for pauses, and check their network."
-        }
-        Reason::RequestReused | Reason::BadRequest => {
-            "The engine sends invalid requests. Report this to its developers."
-        }
-        Reason::Unspecified => "See the log of the client's engines.",
-    }
-}
-
-/// The reason in a list of denials or lost calls, such as `EXHAUSTED: frozen (3 times)` or `evicted`.
-#[must_use]
-pub fn describe_last_answer(call: &v1::DeniedCheckout) -> String {
-    if !call.rejection.is_empty() {
-        return call.rejection.clone();
-    }
-    let cause = match (policy_rule_name(call.rule()), call.reason(), call.caller()) {
-        _ if call.is_abandoned => return "abandoned".to_owned(),
-        (Some(rule), ..) => rule.replace('_', " "),
-        (None, Reason::Unspecified, DeniedCaller::LostLicense) => {
-            return "not renewed in time".to_owned();
-        }
-        (None, Reason::Unspecified, _) => return "no node reached".to_owned(),
-        (None, reason, _) => reason_name(reason),
-    };
-    let cause = match (call.cause(), cause_name(call.cause())) {
-        // The other causes would only repeat the reason or the rule.
-        (
-            DenialCause::AllInUse
-            | DenialCause::TooFew
-            | DenialCause::Frozen
-            | DenialCause::NoLeader,
-            Some(name),
-        ) => {
-            let reason = reason_name(call.reason());
-            format!("{reason}: {}", name.replace('_', " "))
-        }
-        _ => cause,
-    };
-    if call.times > 1 { format!("{cause} ({} times)", call.times) } else { cause }
+    if group.rejection.is_empty() { harmed_calls_text(group).advice } else { REJECTION_ADVICE }
 }
 
 /// Says for how long the present outage has lasted.
@@ -339,70 +229,6 @@ pub fn format_engine_instance(instance: &[u8]) -> String {
     hex::encode(instance.get(..4).unwrap_or(instance))
 }
 
-/// The sums of a list of denials. They cover only the rows of the list.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DenialTotals {
-    pub lost_calls: CallCount,
-    pub went_without: CallCount,
-    pub got_it_later: u64,
-    /// Callers that some node may still grant a license.
-    pub undecided: u64,
-    /// Callers of which the nodes can't tell whether they got a license.
-    pub unknown: u64,
-    /// Callers that a full cap or a reservation has denied, and that got no license later. Like
-    /// `evicted` and `abandoned`, they are in no other sum.
-    pub denied_by_policy: u64,
-    pub evicted: u64,
-    pub abandoned: u64,
-    /// Whether older rows may be missing, because a list has reached its limit.
-    pub is_cut: bool,
-}
-
-impl DenialTotals {
-    /// `limit` is that of the request.
-    #[must_use]
-    pub fn new(response: &v1::ListDenialsResponse, limit: u32) -> Self {
-        const ROWS_KEPT_BY_A_NODE: u32 = 1_000;
-        let (by_policy, others): (Vec<&v1::DeniedCheckout>, Vec<_>) = response
-            .denials
-            .iter()
-            .partition(|row| is_intended_denial(row) && row.caller() != DeniedCaller::GotItLater);
-        let evicted =
-            response.lost_calls.iter().filter(|row| is_intended_denial(row)).count() as u64;
-        let abandoned = response.lost_calls.iter().filter(|row| row.is_abandoned).count() as u64;
-        let count = |callers: &[DeniedCaller]| {
-            others.iter().filter(|row| callers.contains(&row.caller())).count() as u64
-        };
-        let undecided = count(&[DeniedCaller::Undecided]);
-        let unknown = count(&[
-            DeniedCaller::Unknown,
-            DeniedCaller::AskedElsewhere,
-            DeniedCaller::Unspecified,
-        ]);
-        let is_complete = response.silent_nodes.is_empty();
-        let longest = response.denials.len().max(response.lost_calls.len());
-        Self {
-            lost_calls: CallCount {
-                count: response.lost_calls.iter().filter(|row| is_lost_call(row)).count() as u64,
-                is_exact: is_complete && !response.are_lost_calls_uncertain,
-            },
-            went_without: CallCount {
-                count: count(&[DeniedCaller::WentWithout]),
-                is_exact: is_complete
-                    && !response.are_denials_uncertain
-                    && undecided + unknown == 0,
-            },
-            got_it_later: count(&[DeniedCaller::GotItLater]),
-            undecided,
-            unknown,
-            denied_by_policy: by_policy.len() as u64,
-            evicted,
-            abandoned,
-            is_cut: longest >= limit.min(ROWS_KEPT_BY_A_NODE) as usize,
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -417,21 +243,28 @@ mod tests {
     }
 
     #[test]
-    fn totals_are_inexact_while_a_caller_is_undecided_or_a_node_is_silent() {
-        let totals = |caller: DeniedCaller, silent_nodes, limit| {
-            let denials = [DeniedCaller::WentWithout, caller].map(|caller| v1::DeniedCheckout {
-                caller: caller.into(),
-                call_key: Some(1),
-                ..Default::default()
-            });
-            let denials = denials.into();
-            let response = v1::ListDenialsResponse { denials, silent_nodes, ..Default::default() };
-            let totals = DenialTotals::new(&response, limit);
-            (format_call_count(totals.went_without), totals.is_cut)
-        };
-        assert_eq!(totals(DeniedCaller::GotItLater, vec![], 50), ("1".to_owned(), false));
-        assert_eq!(totals(DeniedCaller::Undecided, vec![], 50), ("1?".to_owned(), false));
-        assert_eq!(totals(DeniedCaller::Unknown, vec![], 50), ("1?".to_owned(), false));
-        assert_eq!(totals(DeniedCaller::WentWithout, vec![3], 2), ("2?".to_owned(), true));
+    fn a_group_is_described_by_the_cause_that_its_engines_were_told() {
+        use DenialCause::{AboveEntitlement, Frozen};
+        for (reason, rule, cause, end, advice) in [
+            (
+                Reason::NotEntitled,
+                PolicyRule::Unspecified,
+                AboveEntitlement,
+                "many units (NOT_ENTITLED)",
+                "fewer units",
+            ),
+            (
+                Reason::Quota,
+                PolicyRule::CapReached,
+                Frozen,
+                "failed or stopped (QUOTA)",
+                "`soft_caps`",
+            ),
+        ] {
+            let [reason, rule, cause] = [reason as u32, rule as u32, cause as u32];
+            let group = v1::HarmedCalls { reason, rule, cause, ..Default::default() };
+            assert!(describe_harmed_calls(&group).ends_with(end), "{group:?}");
+            assert!(harmed_calls_advice(&group).contains(advice), "{group:?}");
+        }
     }
 }

@@ -37,10 +37,15 @@ pub struct Denial {
 }
 
 /// What is behind a denial. The denying node decides it, and all else only passes it on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+///
+/// Nodes store and exchange it, so a new variant needs a format level. Each refines the reason, and the
+/// API has one `DenialCause` for each pair.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Cause {
+    /// All units are taken. `Exhausted`: by running calls. `NotEntitled`: by another site, or for an outage.
     AllInUse,
-    /// Some units are unused, but fewer than the request wants.
+    /// The request wants more units than are unused (`Exhausted`), than the site's license sets have
+    /// (`NotEntitled`), or than the whole cap (`Quota`).
     TooFew,
     /// A failed node holds the missing units, or that part of the cap. Its calls may have ended, so the denial
     /// does not show that the licenses are too few.

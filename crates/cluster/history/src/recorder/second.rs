@@ -6,7 +6,6 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use leasehold_ledger::id::{NodeId, TenantId};
-use leasehold_messages::Denial;
 use leasehold_messages::activity::{CallFailure, MIN_OUTAGE_S, RETRY_WINDOW_MS};
 
 use super::{HistoryRecorder, set_summed};
@@ -156,9 +155,7 @@ impl HistoryRecorder {
             < state.stops.last_ms + roster.checkout_hold_ms + RETRY_WINDOW_MS
             && state.health.uncertain_until_s(CallFailure::LostLicense) <= second;
         for mut verdict in self.callers.take_verdicts((second + 1) * 1_000, roster) {
-            if is_frozen_by_stop && std::mem::take(&mut verdict.call.is_below_limit) {
-                verdict.call.cause = verdict.call.rule.and_then(|rule| Denial::from(rule).cause);
-            }
+            verdict.call.is_below_limit &= !is_frozen_by_stop;
             let is_harmed = state.health.count_verdict(&verdict);
             let Verdict { call, is_counted, .. } = verdict;
             if is_counted

@@ -143,7 +143,7 @@ fn unused_units_if_too_few(call: &CallRecord, units: u64, supply: FeatureSupply)
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
     use leasehold_ledger::id::{NodeId, ShortText};
     use leasehold_messages::FeatureUnits;
@@ -225,7 +225,7 @@ pub(super) mod tests {
         (total.needed_units, truth)
     }
 
-    pub(in crate::recorder) fn denied(units: u64) -> CallRecord {
+    pub(crate) fn denied(units: u64) -> CallRecord {
         CallRecord {
             failure: CallFailure::Denied,
             key: CallKey(1),

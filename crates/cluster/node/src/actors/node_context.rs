@@ -42,6 +42,7 @@ use crate::actors::audit::AuditHandle;
 use crate::actors::grantor::handle::GrantorHandle;
 use crate::actors::grantor::peer_calls::PeerCallKind;
 use crate::actors::history::HistoryHandle;
+use crate::actors::history::denial_log;
 use crate::actors::journal::JournalHandle;
 use crate::actors::proposals::ProposalsHandle;
 use crate::fanout::running_calls::{self, CallQuery, ClusterCalls};
@@ -111,6 +112,7 @@ impl NodeContext {
         &self,
         request: ActivityRequest,
     ) -> Result<ActivityPage, AskError> {
+        denial_log::add_verdicts(self, &request.verdicts);
         let page = self.grantor.read_activity(request).await?;
         Ok(ActivityPage { served_before_seal: self.observations.served_before_seal(), ..page })
     }

@@ -8,17 +8,12 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use leasehold_messages::FeatureUnits;
-use leasehold_messages::activity::{CallFailure, CallOutcome, CallRecord};
-use leasehold_types::limits::WAIT_MS_MAX;
+use leasehold_messages::activity::{CallFailure, CallOutcome, CallRecord, MAX_UNDECIDED_MS};
 use leasehold_wire::v1::{self, DeniedCaller};
 
 use super::{NodeResponses, effective_limit, silent_node_ids, tenant_name};
 use crate::actors::node_context::NodeContext;
 use crate::services::licensing::{wire_cause, wire_reason, wire_rule};
-
-/// A caller waits for a minute at most. If no verdict has come in twice that time, none will come
-/// until there is a leader.
-const MAX_UNDECIDED_MS: u64 = 2 * WAIT_MS_MAX;
 
 /// A caller whom another node served within this time has noticed no denial.
 const MAX_REFERRAL_MS: u64 = 1_000;
@@ -147,7 +142,7 @@ fn wire_call(call: &CallRecord, tenant: String, undecided_from_ms: i64) -> v1::D
         rejection: String::new(),
         is_below_limit: call.is_below_limit,
         is_abandoned: call.is_abandoned,
-        cause: wire_cause(call.cause).into(),
+        cause: wire_cause(call.reason, call.cause).into(),
     }
 }
 

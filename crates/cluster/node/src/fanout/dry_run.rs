@@ -14,7 +14,7 @@ use leasehold_grantor::{DryRun, DryRunVerdict, SetUnavailableReason};
 use leasehold_ledger::id::{FeatureId, SiteName};
 use leasehold_ledger::usage::UsageCounter;
 use leasehold_ledger::{Ledger, SetState};
-use leasehold_messages::{Cause, FeatureUnits};
+use leasehold_messages::{Cause, DenialKind, FeatureUnits};
 use leasehold_types::entitlement::{Date, SetKind};
 use leasehold_wire::{parse_field, v1};
 use tonic::Status;
@@ -61,7 +61,7 @@ pub(crate) async fn local_response(
         granted,
         reason: denial.map_or_default(|denial| wire_reason(denial.reason)).into(),
         rule: wire_rule(denial.and_then(|denial| denial.rule)).into(),
-        cause: wire_cause(denial.and_then(|denial| denial.cause)).into(),
+        cause: denial.map_or_default(|denial| wire_cause(Some(denial.reason), denial.cause)).into(),
         cap: Some(v1::CapOutlook { units_free: idle_permits, ..v1::CapOutlook::default() }),
         sets: sets.collect(),
         ..v1::SiteOutlook::default()
@@ -189,8 +189,8 @@ fn resolve_undecided(site_result: &mut v1::SiteOutlook, requested: u64) {
         } else {
             // This includes the units of a silent node, whose lease has not ended yet.
             let frozen = [in_use, free, reserved].into_iter().fold(entitled, u64::saturating_sub);
-            site_result
-                .set_cause(wire_cause(Cause::of_shortage(requested, in_use, frozen, entitled)));
+            let cause = Cause::of_shortage(requested, in_use, frozen, entitled);
+            site_result.set_cause(wire_cause(Some(DenialKind::Exhausted), cause));
         }
     } else {
         site_result.granted = true;

@@ -64,6 +64,6 @@ fn unknown_tenant_status(ledger: &Ledger, name: &str) -> Status {
 }
 
 /// Empty for a call without a tenant.
-fn tenant_name(ledger: &Ledger, tenant: TenantId) -> &str {
+pub(crate) fn tenant_name(ledger: &Ledger, tenant: TenantId) -> &str {
     ledger.tenant_name(tenant).map_or("", |name| name.as_str())
 }

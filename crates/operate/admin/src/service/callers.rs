@@ -145,6 +145,6 @@ fn wire_harmed(group: &HarmedCalls) -> v1::HarmedCalls {
         last_unix_s: group.last_s.cast_signed(),
         rejection: String::new(),
         rule: i32::from(wire_rule(group.rule)).unsigned_abs(),
-        cause: i32::from(wire_cause(group.cause)).unsigned_abs(),
+        cause: i32::from(wire_cause(group.reason, group.cause)).unsigned_abs(),
     }
 }

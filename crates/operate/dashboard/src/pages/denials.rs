@@ -3,17 +3,15 @@
 //! site. The commands `leasehold denials` and `leasehold explain` show the same.
 
 use leasehold_display::{
-    DenialTotals, cause_advice, describe_causes, describe_denied_caller, describe_denied_units,
-    describe_dry_run_denial, describe_dry_run_tenant, describe_expectation, describe_last_answer,
-    describe_obstacle, format_list, is_intended_denial, is_lost_call, reason_name, to_sentence,
+    CellFormats, DenialTotals, denials_table, describe_dry_run_denial, describe_dry_run_tenant,
+    describe_expectation, describe_past_causes, dry_run_table, ended_calls_table, is_lost_call,
+    reason_name, to_sentence,
 };
-use leasehold_pages::Column::{MinorNumber, MinorText, Number, Text};
-use leasehold_pages::{Block, Cell, ConcernView, FormField, Input, Page, Section, Table, Tone};
-use leasehold_wire::v1::{self, DeniedCaller};
+use leasehold_pages::{Block, Cell, ConcernView, FormField, Input, Page, Section, Tone};
+use leasehold_wire::v1;
 use tonic::Status;
 
-use super::tenants::with_tenant_column;
-use super::{JUST_FETCHED_TEXT, PageContext, or_dash};
+use super::{JUST_FETCHED_TEXT, PageContext};
 use crate::view::{calls_cell, failure_block, result_section};
 
 /// Each node returns up to this many denials, so a higher limit is expensive in a large cluster.
@@ -65,31 +63,7 @@ async fn explain_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
         ..v1::ExplainRequest::default()
     };
     let response = context.api.engines().explain(request).await?.into_inner();
-    let rows = response.sites.iter().flat_map(|site| {
-        site.sets.iter().map(|set| {
-            [
-                Cell::from(&site.site),
-                (&set.set).into(),
-                set.units_entitled.into(),
-                set.units_in_use.into(),
-                set.units_free.into(),
-                set.units_frozen.into(),
-                describe_obstacle(set.obstacle()).into(),
-            ]
-        })
-    });
-    // Frozen units belonged to a failed node, and are not free yet.
-    let headers = [
-        Text("Site"),
-        Text("Set"),
-        MinorNumber("Entitled"),
-        MinorNumber("In use"),
-        Number("Free"),
-        MinorNumber("Frozen"),
-        Text("Serves the engine"),
-    ];
-    let sets =
-        Table::new("sets", &headers, rows).with_empty_text("No license set has this feature.");
+    let sets = dry_run_table(&response.sites).with_empty_text("No license set has this feature.");
     let mut blocks = Vec::from_iter(context.silent_nodes_notice(&response.silent_nodes));
     blocks.push(Block::Concerns(response.sites.iter().map(site_verdict).collect()));
     let about_tenant = response.sites.iter().find_map(describe_dry_run_tenant);
@@ -101,36 +75,23 @@ async fn explain_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
 
 /// The result of the dry run at one site. Its `node_id` is 0 if no node of the site has answered.
 fn site_verdict(dry_run: &v1::SiteOutlook) -> ConcernView {
-    let site = &dry_run.site;
-    if dry_run.node_id == 0 {
-        return ConcernView::new(
-            Tone::Warn,
-            format!("At {site}, no node answers."),
-            "Its engines ask other sites.",
-        );
-    }
-    if dry_run.granted {
-        return ConcernView::new(
-            Tone::Good,
-            format!("At {site}, the checkout is granted."),
-            to_sentence(&dry_run.rejection),
-        );
-    }
-    if dry_run.reason() == v1::Reason::Unspecified && !dry_run.rejection.is_empty() {
-        return ConcernView::new(
-            Tone::Bad,
-            format!("At {site}, {}.", dry_run.rejection),
-            "Give them a new one.",
-        );
-    }
-    let name = reason_name(dry_run.reason());
-    let meaning = describe_dry_run_denial(dry_run);
-    let expected = describe_expectation(dry_run).map(|text| to_sentence(&text)).unwrap_or_default();
-    ConcernView::new(
-        Tone::Bad,
-        format!("At {site}, the checkout is denied as {name}: {meaning}."),
-        format!("{expected} {}", cause_advice(dry_run.cause())).trim(),
-    )
+    let (tone, what, advice) = match describe_dry_run_denial(dry_run) {
+        _ if dry_run.node_id == 0 => {
+            (Tone::Warn, "no node answers".to_owned(), "Its engines ask other sites.".to_owned())
+        }
+        _ if dry_run.granted => {
+            (Tone::Good, "the checkout is granted".to_owned(), to_sentence(&dry_run.rejection))
+        }
+        None => (Tone::Bad, dry_run.rejection.clone(), "Give them a new one.".to_owned()),
+        Some(cause) => {
+            let reason = reason_name(dry_run.reason());
+            let expected =
+                describe_expectation(dry_run).map_or_default(|it| to_sentence(&it) + " ");
+            let what = format!("the checkout is denied as {reason}: {}", cause.meaning);
+            (Tone::Bad, what, expected + cause.advice)
+        }
+    };
+    ConcernView::new(tone, format!("At {}, {what}.", dry_run.site), advice)
 }
 
 /// The totals, the lost calls and the denials.
@@ -139,110 +100,55 @@ async fn list_sections(context: &PageContext) -> Result<Vec<Section>, Status> {
     let tenant = context.query.text("tenant").to_owned();
     let request = v1::ListDenialsRequest { feature, tenant, limit: MAX_DENIALS_SHOWN };
     let response = context.api.engines().list_denials(request).await?.into_inner();
-    let totals = total_blocks(DenialTotals::new(&response, MAX_DENIALS_SHOWN));
-    let totals = context.silent_nodes_notice(&response.silent_nodes).into_iter().chain(totals);
-    let totals = totals.chain(describe_causes(&response.denials).map(Block::text));
-
     let (lost, ended): (Vec<_>, Vec<_>) =
         response.lost_calls.iter().rev().partition(|call| is_lost_call(call));
-    let rows = response.denials.iter().rev().map(|denied| denial_row(context, denied));
-    let headers = [
-        Text("Time"),
-        Text("Client"),
-        MinorText("Address"),
-        Text("Wanted"),
-        Text("Reason"),
-        MinorNumber("In use then"),
-        MinorText("Node"),
-        Text("The caller"),
-    ];
-    let tenants = response.denials.iter().rev().map(|denied| &denied.tenant);
-    let denials = with_tenant_column(Table::new("denials", &headers, rows), 2, tenants)
-        .with_empty_text("The nodes know of no such denial since they started.")
+    let calls = |name, calls: &[&v1::DeniedCheckout]| {
+        let table = ended_calls_table(name, calls, context)
+            .with_empty_text("The nodes know of no such call since they started.");
+        Block::Table(table.apply_query(&context.query))
+    };
+    let denials = denials_table(&Vec::from_iter(response.denials.iter().rev()), context)
+        .with_empty_text(
+            "The nodes know of no such denial since they started. Their logs have older ones.",
+        )
         .apply_query(&context.query);
     let command = Block::command(context.command("denials", &["feature", "tenant"]));
     let mut sections = vec![
-        Section::new("Totals of the lists below", totals),
-        Section::new("Lost calls", [calls_table(context, "calls", &lost, Tone::Bad)]),
+        Section::new("Totals of the lists below", total_blocks(context, &response)),
+        Section::new("Lost calls", [calls("calls", &lost)]),
         Section::new("Last denials", [Block::Table(denials), command]),
     ];
     if !ended.is_empty() {
         let note = "A checkout is abandoned if it expires at a healthy node, as after the crash of its engine.";
-        sections.push(Section::new(
-            "Evicted or abandoned",
-            [calls_table(context, "ended", &ended, Tone::Plain), Block::Note(note.to_owned())],
-        ));
+        let blocks = [calls("ended", &ended), Block::Note(note.to_owned())];
+        sections.push(Section::new("Evicted or abandoned", blocks));
     }
     Ok(sections)
 }
 
-fn calls_table(
-    context: &PageContext,
-    id: &'static str,
-    calls: &[&v1::DeniedCheckout],
-    tone: Tone,
-) -> Block {
-    let rows = calls.iter().map(|call| {
-        let [time, client, address, held, reason, _, node, _] = denial_row(context, call);
-        [time, client, address, held, reason.with_tone(tone), node]
+fn total_blocks(context: &PageContext, response: &v1::ListDenialsResponse) -> Vec<Block> {
+    let totals = DenialTotals::new(response, MAX_DENIALS_SHOWN);
+    // Only the first two sums are harm.
+    let facts = totals.labeled().into_iter().enumerate().map(|(index, (label, sum))| {
+        (label, if index < 2 { calls_cell(sum) } else { sum.count.into() })
     });
-    let headers = [
-        Text("Time"),
-        Text("Client"),
-        MinorText("Address"),
-        Text("Held"),
-        Text("Reason"),
-        MinorText("Node"),
-    ];
-    let tenants = calls.iter().map(|call| &call.tenant);
-    let table = with_tenant_column(Table::new(id, &headers, rows), 2, tenants)
-        .with_empty_text("The nodes know of no such call since they started.");
-    Block::Table(table.apply_query(&context.query))
-}
-
-fn total_blocks(totals: DenialTotals) -> Vec<Block> {
-    let mut facts = vec![
-        ("Lost calls", calls_cell(totals.lost_calls)),
-        ("Went without", calls_cell(totals.went_without)),
-        ("Got it soon after", totals.got_it_later.into()),
-        ("Not decided yet", totals.undecided.into()),
-        ("Outcome not known", totals.unknown.into()),
-    ];
-    for (label, count) in [
-        ("Denied by policy", totals.denied_by_policy),
-        ("Evicted", totals.evicted),
-        ("Abandoned", totals.abandoned),
-    ] {
-        if count > 0 {
-            facts.push((label, count.into()));
-        }
-    }
-    let mut blocks = vec![Block::Facts(facts)];
+    let mut blocks = Vec::from_iter(context.silent_nodes_notice(&response.silent_nodes));
+    blocks.push(Block::Facts(facts.collect()));
     if totals.is_cut {
         let note = "Older rows may be missing. The page Usage has totals for longer times.";
         blocks.push(Block::Note(note.to_owned()));
     }
+    let causes = describe_past_causes(response, |unix_ms| context.overview.format_time(unix_ms));
+    blocks.extend(causes.into_iter().map(Block::text));
     blocks
 }
 
-fn denial_row(context: &PageContext, denied: &v1::DeniedCheckout) -> [Cell; 8] {
-    let requested = denied.wanted.iter().map(|item| format!("{} {}", item.units, item.feature));
-    let outcome = describe_denied_caller(denied.caller(), Some(denied.got_it_after_ms));
-    let outcome = if is_intended_denial(denied) && denied.caller() != DeniedCaller::GotItLater {
-        Cell::from("denied by policy")
-    } else if denied.caller() == DeniedCaller::WentWithout {
-        Cell::from(outcome).with_tone(Tone::Bad)
-    } else {
-        Cell::from(outcome)
-    };
-    [
-        context.time_cell(denied.unix_ms),
-        or_dash(&denied.client),
-        or_dash(&denied.address),
-        format_list(requested).into(),
-        describe_last_answer(denied).into(),
-        describe_denied_units(denied).into(),
-        context.node_cell(denied.node_id),
-        outcome,
-    ]
+impl CellFormats for PageContext {
+    fn time(&self, unix_ms: i64) -> Cell {
+        self.time_cell(unix_ms)
+    }
+
+    fn node(&self, id: u64) -> Cell {
+        self.node_cell(id)
+    }
 }

@@ -2,15 +2,14 @@
 //! client that holds license units, on request its processes, and the connections that nodes recently
 //! rejected.
 
-use leasehold_display::{format_engine_instance, format_rough_duration, ms_since};
+use leasehold_display::{ms_since, processes_table};
 use leasehold_health::rejection_advice;
-use leasehold_pages::Column::{MinorNumber, MinorText, Number, Text};
+use leasehold_pages::Column::{Number, Text};
 use leasehold_pages::{Block, Cell, FormField, Input, Page, ROWS_PER_PAGE, Section, Table};
 use leasehold_wire::v1;
 use tonic::Status;
 
-use super::tenants::with_tenant_column;
-use super::{JUST_FETCHED_TEXT, PageContext, clients, feature_cell, or_dash};
+use super::{JUST_FETCHED_TEXT, PageContext, clients};
 use crate::view::{failure_block, result_section};
 
 pub(super) async fn page(context: &PageContext) -> Page {
@@ -84,49 +83,11 @@ pub(super) async fn fetch_holders(
         ..request
     };
     let response = context.api.engines().list_holders(request).await?.into_inner();
-    let rows = response.holders.iter().map(|holder| {
-        [
-            or_dash(&holder.client),
-            or_dash(&holder.address),
-            or_dash(&holder.sdk_version),
-            or_dash(&format_engine_instance(&holder.engine_instance)),
-            with_more(feature_cell(&holder.feature), holder.more_features),
-            (&holder.site).into(),
-            context.node_cell(holder.node_id),
-            holder.units.into(),
-            // A checkout of several features would count more than once.
-            (holder.more_features == 0).then_some(holder.checkouts).into(),
-            (holder.since_unix_ms > 0)
-                .then(|| format_rough_duration(ms_since(holder.since_unix_ms)))
-                .into(),
-        ]
-    });
-    // A checkout is one grant of units to a client.
-    let headers = [
-        Text("Client"),
-        Text("Address"),
-        MinorText("SDK"),
-        MinorText("Process"),
-        Text("Feature"),
-        MinorText("Site"),
-        MinorText("Node"),
-        Number("Units"),
-        MinorNumber("Checkouts"),
-        MinorNumber("Oldest call"),
-    ];
     let total_rows = usize::try_from(response.count).unwrap_or(usize::MAX);
-    let table =
-        Table::new("holders", &headers, rows).with_empty_text("No such client holds a license.");
-    let mut table = with_tenant_column(table, 1, response.holders.iter().map(|it| &it.tenant));
-    for (row, holder) in table.rows.iter_mut().zip(&response.holders) {
-        row[1] = with_more(std::mem::take(&mut row[1]), holder.more_tenants);
-    }
+    let table = processes_table(&response.holders, context, ms_since)
+        .with_empty_text("No such client holds a license.");
     let blocks = vec![Block::Table(table.with_pagination(&context.query, page, total_rows))];
     Ok((response, blocks))
-}
-
-fn with_more(cell: Cell, more: u64) -> Cell {
-    if more == 0 { cell } else { cell.with_detail(format!("and {more} more")) }
 }
 
 fn rejections_table(context: &PageContext) -> Block {

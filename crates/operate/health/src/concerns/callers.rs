@@ -133,6 +133,9 @@ pub fn harm_subject(overview: &ClusterOverview, group: &v1::HarmedCalls) -> Subj
         | DenialCause::AllInUse
         | DenialCause::TooFew
         | DenialCause::Cap
+        | DenialCause::AboveCap
+        | DenialCause::AboveEntitlement
+        | DenialCause::StandbyOrOtherSite
         | DenialCause::Overloaded => Subject::Other,
     }
 }

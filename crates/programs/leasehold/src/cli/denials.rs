@@ -5,13 +5,12 @@
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use leasehold_display::{
-    DenialTotals, INEXACT_COUNT_NOTE, cause_name, denied_caller_name, describe_causes,
-    describe_denied_caller, describe_denied_units, describe_last_answer, format_call_count,
-    format_list, format_timestamp, is_intended_denial, is_lost_call, known_call_count,
-    new_tenant_table, policy_rule_name, reason_name, render_table,
+    Cell, CellFormats, DenialTotals, INEXACT_COUNT_NOTE, cause_name, denials_table,
+    denied_caller_name, describe_past_causes, ended_calls_table, format_call_count, format_list,
+    format_table, format_timestamp, is_lost_call, known_call_count, policy_rule_name, reason_name,
 };
 use leasehold_wire::v1;
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::fanout::warn_of_silent_nodes;
@@ -40,10 +39,7 @@ struct DenialsOutput {
     denials: Vec<DenialRow>,
     /// Nodes that did not answer. Their rows may be missing.
     silent_nodes: Vec<u64>,
-    #[serde(serialize_with = "serialize_totals")]
-    totals: DenialTotals,
-    #[serde(skip)]
-    advice: Vec<String>,
+    totals: TotalsOutput,
 }
 
 /// The sums of the listed rows. A count is `null` if it is 0 and not exact.
@@ -67,24 +63,22 @@ struct TotalsOutput {
     limit_reached: bool,
 }
 
-fn serialize_totals<S: Serializer>(
-    totals: &DenialTotals,
-    serializer: S,
-) -> Result<S::Ok, S::Error> {
-    let output = TotalsOutput {
-        lost_calls: known_call_count(totals.lost_calls),
-        lost_calls_exact: totals.lost_calls.is_exact,
-        went_without: known_call_count(totals.went_without),
-        went_without_exact: totals.went_without.is_exact,
-        got_it_later: totals.got_it_later,
-        undecided: totals.undecided,
-        unknown: totals.unknown,
-        denied_by_policy: Some(totals.denied_by_policy).filter(|count| *count > 0),
-        evicted: Some(totals.evicted).filter(|count| *count > 0),
-        abandoned: Some(totals.abandoned).filter(|count| *count > 0),
-        limit_reached: totals.is_cut,
-    };
-    output.serialize(serializer)
+impl From<DenialTotals> for TotalsOutput {
+    fn from(totals: DenialTotals) -> Self {
+        Self {
+            lost_calls: known_call_count(totals.lost_calls),
+            lost_calls_exact: totals.lost_calls.is_exact,
+            went_without: known_call_count(totals.went_without),
+            went_without_exact: totals.went_without.is_exact,
+            got_it_later: totals.got_it_later,
+            undecided: totals.undecided,
+            unknown: totals.unknown,
+            denied_by_policy: Some(totals.denied_by_policy).filter(|count| *count > 0),
+            evicted: Some(totals.evicted).filter(|count| *count > 0),
+            abandoned: Some(totals.abandoned).filter(|count| *count > 0),
+            limit_reached: totals.is_cut,
+        }
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -123,15 +117,6 @@ struct DenialRow {
     /// The checkout expired at a healthy node, so it is no lost call.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     abandoned: bool,
-    #[serde(skip)]
-    is_lost: bool,
-    /// The texts for the table.
-    #[serde(skip)]
-    reason_text: String,
-    #[serde(skip)]
-    caller_text: String,
-    #[serde(skip)]
-    units_text: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -151,7 +136,14 @@ pub(super) async fn run(options: &DenialsOptions, output: Output) -> Result<(), 
     };
     let response = target.call(target.engines().list_denials(request)).await?;
     warn_of_silent_nodes(&response.silent_nodes, "their denials are");
-    output.print(&DenialsOutput::new(response, *limit), DenialsOutput::text)
+    let totals = DenialTotals::new(&response, *limit);
+    let content = DenialsOutput {
+        lost_calls: response.lost_calls.iter().cloned().map(DenialRow::from).collect(),
+        denials: response.denials.iter().cloned().map(DenialRow::from).collect(),
+        silent_nodes: response.silent_nodes.clone(),
+        totals: totals.into(),
+    };
+    output.print(&content, |_| text(&response, totals))
 }
 
 impl From<v1::DeniedCheckout> for DenialRow {
@@ -160,16 +152,6 @@ impl From<v1::DeniedCheckout> for DenialRow {
         Self {
             abandoned: denied.is_abandoned,
             cause: cause_name(denied.cause()),
-            units_text: describe_denied_units(&denied),
-            is_lost: is_lost_call(&denied),
-            reason_text: describe_last_answer(&denied),
-            caller_text: if is_intended_denial(&denied)
-                && denied.caller() != v1::DeniedCaller::GotItLater
-            {
-                "denied by policy".to_owned()
-            } else {
-                describe_denied_caller(denied.caller(), got_it_after_ms)
-            },
             caller: denied_caller_name(denied.caller()),
             reason: reason_name(denied.reason()),
             rule: policy_rule_name(denied.rule()),
@@ -194,121 +176,53 @@ impl From<v1::DeniedCheckout> for DenialRow {
     }
 }
 
-const LOST_CALL_COLUMNS: [&str; 7] =
-    ["TIME", "CLIENT", "ADDRESS", "HELD", "REASON", "SITE", "NODE"];
-const DENIAL_COLUMNS: [&str; 9] =
-    ["TIME", "CLIENT", "ADDRESS", "WANTED", "REASON", "IN USE", "SITE", "NODE", "THE CALLER"];
+pub(super) struct Terminal;
 
-impl DenialsOutput {
-    fn new(response: v1::ListDenialsResponse, limit: u32) -> Self {
-        Self {
-            totals: DenialTotals::new(&response, limit),
-            advice: describe_causes(&response.denials).collect(),
-            lost_calls: response.lost_calls.into_iter().map(DenialRow::from).collect(),
-            denials: response.denials.into_iter().map(DenialRow::from).collect(),
-            silent_nodes: response.silent_nodes,
-        }
+impl CellFormats for Terminal {
+    fn time(&self, unix_ms: i64) -> Cell {
+        format_timestamp(unix_ms).into()
     }
 
-    fn text(&self) -> String {
-        if self.lost_calls.is_empty() && self.denials.is_empty() {
-            let nodes = if self.silent_nodes.is_empty() { "nodes" } else { "nodes that answered" };
-            return format!("the {nodes} know of no such denial since they started\n");
-        }
-        let mut text = String::new();
-        for (is_lost, heading) in [
-            (true, "running calls that lost their license"),
-            (false, "checkouts that were evicted or abandoned"),
-        ] {
-            let rows = self.lost_calls.iter().filter(|row| row.is_lost == is_lost);
-            if rows.clone().next().is_some() {
-                let rows = rows.map(|row| (row.lost_call_cells(), row.tenant.as_deref()));
-                let table = new_tenant_table(LOST_CALL_COLUMNS, &[], rows);
-                text += &format!("{heading}:\n{}\n", render_table(&table));
-            }
-        }
-        if !self.denials.is_empty() {
-            let rows = self.denials.iter().map(|row| (row.denial_cells(), row.tenant.as_deref()));
-            let table = new_tenant_table(DENIAL_COLUMNS, &["IN USE"], rows);
-            let heading = if text.is_empty() { "" } else { "callers that were denied:\n" };
-            text += &format!("{heading}{}\n", render_table(&table));
-        }
-        text + &self.totals_text()
-    }
-
-    fn totals_text(&self) -> String {
-        let DenialTotals {
-            lost_calls,
-            went_without,
-            got_it_later,
-            undecided,
-            unknown,
-            denied_by_policy,
-            evicted,
-            abandoned,
-            is_cut,
-        } = self.totals;
-        let mut lines = Vec::new();
-        if !self.lost_calls.is_empty() {
-            lines.push(format!("calls that lost their license: {}", format_call_count(lost_calls)));
-        }
-        if !self.denials.is_empty() {
-            let open = [("not decided yet", undecided), ("outcome not known", unknown)];
-            let open = open.iter().filter(|(_, count)| *count > 0);
-            lines.push(format!(
-                "callers who went without a license: {}; who got it soon after: {got_it_later}{}",
-                format_call_count(went_without),
-                open.map(|(label, count)| format!("; {label}: {count}")).collect::<String>()
-            ));
-        }
-        let intended = [
-            ("calls that were evicted", evicted),
-            ("checkouts that were abandoned", abandoned),
-            ("callers denied by policy, at a cap or a reservation", denied_by_policy),
-        ];
-        for (label, count) in intended.into_iter().filter(|(_, count)| *count > 0) {
-            lines.push(format!("in addition, {label}: {count}"));
-        }
-        if !went_without.is_exact {
-            lines.push(INEXACT_COUNT_NOTE.to_owned());
-        }
-        if !self.silent_nodes.is_empty() {
-            let nodes = format_list(&self.silent_nodes);
-            lines.push(format!("these totals may lack the nodes that did not answer: {nodes}"));
-        }
-        if is_cut {
-            let advice = "raise --limit, or see `leasehold history` for all";
-            lines.push(format!("these totals cover only the rows above: {advice}"));
-        }
-        lines.extend(self.advice.iter().cloned());
-        lines.join("\n") + "\n"
+    fn node(&self, id: u64) -> Cell {
+        super::members::node_name(id).into()
     }
 }
 
-impl DenialRow {
-    fn lost_call_cells(&self) -> [String; LOST_CALL_COLUMNS.len()] {
-        let [time, client, address, held, reason, _, site, node, _] = self.denial_cells();
-        [time, client, address, held, reason, site, node]
+fn text(response: &v1::ListDenialsResponse, totals: DenialTotals) -> String {
+    let v1::ListDenialsResponse { lost_calls, denials, silent_nodes, .. } = response;
+    if lost_calls.is_empty() && denials.is_empty() {
+        let nodes = if silent_nodes.is_empty() { "nodes" } else { "nodes that answered" };
+        return format!(
+            "the {nodes} know of no such denial since they started; their logs have older ones\n"
+        );
     }
-
-    fn denial_cells(&self) -> [String; DENIAL_COLUMNS.len()] {
-        let requested = self.requested.iter().map(|item| match item.units {
-            1 => item.feature.clone(),
-            units => format!("{}={units}", item.feature),
-        });
-
-        [
-            self.at.clone().unwrap_or_else(|| "-".to_owned()),
-            self.client.clone().unwrap_or_else(|| "unknown".to_owned()),
-            self.address.clone().unwrap_or_else(|| "-".to_owned()),
-            requested.collect::<Vec<_>>().join(" "),
-            self.reason_text.clone(),
-            self.units_text.clone().unwrap_or_else(|| "-".to_owned()),
-            self.site.clone(),
-            super::members::node_name(self.node),
-            self.caller_text.clone(),
-        ]
+    let (lost, ended): (Vec<_>, Vec<_>) = lost_calls.iter().partition(|call| is_lost_call(call));
+    let denied_heading = if lost_calls.is_empty() { "" } else { "callers that were denied:\n" };
+    let tables = [
+        ("running calls that lost their license:\n", ended_calls_table("", &lost, &Terminal)),
+        ("checkouts that were evicted or abandoned:\n", ended_calls_table("", &ended, &Terminal)),
+        (denied_heading, denials_table(&Vec::from_iter(denials), &Terminal)),
+    ];
+    let tables = tables.iter().filter(|(_, table)| !table.rows.is_empty());
+    let mut lines =
+        Vec::from_iter(tables.map(|(heading, table)| format!("{heading}{}", format_table(table))));
+    let sums = totals.labeled().into_iter();
+    let sums =
+        sums.map(|(label, sum)| format!("{}: {}", label.to_lowercase(), format_call_count(sum)));
+    lines.push(Vec::from_iter(sums).join("; "));
+    if !totals.went_without.is_exact || !totals.lost_calls.is_exact {
+        lines.push(INEXACT_COUNT_NOTE.to_owned());
     }
+    if !silent_nodes.is_empty() {
+        let nodes = format_list(silent_nodes.iter().map(|id| super::members::node_name(*id)));
+        lines.push(format!("these totals may lack the nodes that did not answer: {nodes}"));
+    }
+    if totals.is_cut {
+        let advice = "raise --limit, or see `leasehold history` for all";
+        lines.push(format!("these totals cover only the rows above: {advice}"));
+    }
+    lines.extend(describe_past_causes(response, |unix_ms| Terminal.time(unix_ms).text));
+    lines.join("\n") + "\n"
 }
 
 #[cfg(test)]
@@ -329,14 +243,13 @@ mod tests {
             silent_nodes: vec![3],
             ..Default::default()
         };
-        let text = DenialsOutput::new(response, 1).text();
+        let text = text(&response, DenialTotals::new(&response, 1));
         let mut rest = text.as_str();
         for part in [
             "2001:db8::7",
             "not renewed in time",
             "callers that were denied",
-            "lost their license: 1?",
-            "without a license: ?; who got it soon after: 0; not decided yet: 1",
+            "lost calls: 1?; went without: ?; got it soon after: 0; not decided yet: 1",
             "did not answer: 3",
             "raise --limit",
         ] {

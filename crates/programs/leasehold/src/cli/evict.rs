@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
-use leasehold_display::{
-    UNLISTED_CALLS_NOTE, format_count, format_duration, new_table, render_table,
-};
+use leasehold_display::Column::{Number, Text};
+use leasehold_display::{Cell, UNLISTED_CALLS_NOTE, format_count, format_duration, format_rows};
 use leasehold_wire::v1;
 use serde::Serialize;
 
@@ -151,12 +150,11 @@ impl MatchingCalls {
 
     /// A table, and a sentence that begins with the number of calls and ends with `outcome`.
     pub(super) fn text(&self, outcome: &str) -> String {
-        let mut table = new_table(&["TENANT", "CLIENT", "CALLS"], &["CALLS"]);
-        for MatchingClient { tenant, client, calls } in &self.clients {
-            let [tenant, client] = [tenant, client].map(|name| name.as_deref().unwrap_or("-"));
-            table.add_row([tenant, client, &calls.to_string()]);
-        }
-        let table = if self.clients.is_empty() { String::new() } else { render_table(&table) };
+        let rows = self.clients.iter().map(|row| {
+            [Cell::from(row.tenant.as_deref()), row.client.as_deref().into(), row.calls.into()]
+        });
+        let table = format_rows(&[Text("Tenant"), Text("Client"), Number("Calls")], rows);
+        let table = if self.clients.is_empty() { "" } else { &table };
         let at_least = if self.is_incomplete() { "at least " } else { "" };
         format!("{table}{at_least}{} {outcome}\n", format_count(self.calls, "call"))
     }

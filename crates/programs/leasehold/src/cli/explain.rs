@@ -6,9 +6,8 @@
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use leasehold_display::{
-    cause_advice, cause_name, describe_dry_run_denial, describe_dry_run_tenant,
-    describe_expectation, describe_obstacle, new_table, policy_rule_name, reason_name,
-    render_table, set_kind_name,
+    cause_name, describe_dry_run_denial, describe_dry_run_tenant, describe_expectation,
+    dry_run_table, format_table, policy_rule_name, reason_name, set_kind_name,
 };
 use leasehold_wire::v1;
 use leasehold_wire::v1::{Expectation, SetObstacle};
@@ -60,10 +59,10 @@ struct SiteExplanation {
     /// Why the checkout would be denied.
     reason: Option<String>,
     /// What the reason means.
-    meaning: Option<String>,
+    meaning: Option<&'static str>,
     /// What is behind the reason, such as `frozen`.
     cause: Option<&'static str>,
-    advice: Option<String>,
+    advice: Option<&'static str>,
     /// The rule of the policy that is the cause, such as `cap_reached`.
     #[serde(skip_serializing_if = "Option::is_none")]
     rule: Option<String>,
@@ -75,8 +74,6 @@ struct SiteExplanation {
     tenant: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     cap: Option<CapExplanation>,
-    #[serde(skip)]
-    tenant_text: Option<String>,
     sets: Vec<SetExplanation>,
     /// Units that queued requests wait for, at all nodes.
     units_waiting: u64,
@@ -85,9 +82,6 @@ struct SiteExplanation {
     /// Why a unit will become free: a phone call ends (`calls_end`), the units of a failed node are
     /// released (`units_released`), or spare licenses become active (`backup_activated`).
     expectation: Option<String>,
-    /// The same as a text for people.
-    #[serde(skip)]
-    expectation_text: Option<String>,
 }
 
 /// The tenant's cap for the feature, in the whole cluster.
@@ -114,9 +108,6 @@ struct SetExplanation {
     units_frozen: u64,
     /// Why the engine may not use the set, such as `standby`. `null` if it may.
     obstacle: Option<String>,
-    /// The same as a text for people.
-    #[serde(skip)]
-    obstacle_text: &'static str,
 }
 
 pub(super) async fn run(options: &ExplainOptions, output: Output) -> Result<(), Failure> {
@@ -134,8 +125,8 @@ pub(super) async fn run(options: &ExplainOptions, output: Output) -> Result<(), 
     let response = target.call(target.engines().explain(request)).await?;
     let v1::ExplainResponse { sites, silent_nodes } = response;
     warn_of_silent_nodes(&silent_nodes, "their answers are");
-    let sites = sites.into_iter().map(SiteExplanation::from).collect();
-    leader_check.print(output, &ExplainOutput { sites, silent_nodes }, ExplainOutput::text)
+    let explained = sites.iter().cloned().map(SiteExplanation::from).collect();
+    leader_check.print(output, &ExplainOutput { sites: explained, silent_nodes }, |_| text(&sites))
 }
 
 // The API calls the result of a dry run an *outlook*.
@@ -147,12 +138,11 @@ impl From<v1::SiteOutlook> for SiteExplanation {
         let name = |expectation: Expectation| {
             expectation.as_str_name().trim_start_matches("EXPECTATION_").to_lowercase()
         };
+        let denial = describe_dry_run_denial(&dry_run);
         Self {
-            expectation_text: describe_expectation(&dry_run),
-            tenant_text: describe_dry_run_tenant(&dry_run),
-            meaning: reason.map(|_| describe_dry_run_denial(&dry_run)),
+            meaning: denial.map(|denial| denial.meaning),
             cause: cause_name(dry_run.cause()),
-            advice: non_empty(cause_advice(dry_run.cause()).to_owned()),
+            advice: denial.map(|denial| denial.advice),
             rule: policy_rule_name(dry_run.rule()),
             rejection: non_empty(dry_run.rejection),
             tenant: non_empty(dry_run.tenant),
@@ -186,7 +176,6 @@ impl From<v1::SetOutlook> for SetExplanation {
         };
         Self {
             set_kind: set_kind_name(set.kind()),
-            obstacle_text: describe_obstacle(set.obstacle()),
             set: set.set,
             units_entitled: set.units_entitled,
             units_in_use: set.units_in_use,
@@ -199,55 +188,34 @@ impl From<v1::SetOutlook> for SetExplanation {
     }
 }
 
-impl ExplainOutput {
-    fn text(&self) -> String {
-        self.sites.iter().map(SiteExplanation::text).collect::<Vec<_>>().join("\n")
+fn text(sites: &[v1::SiteOutlook]) -> String {
+    let mut parts = Vec::from_iter(sites.iter().map(site_text));
+    let sets = dry_run_table(sites);
+    if !sets.rows.is_empty() {
+        parts.push(format_table(&sets));
     }
+    parts.join("\n")
 }
 
-const COLUMNS: [&str; 6] = ["SET", "ENTITLED", "IN USE", "FREE", "FROZEN", "SERVES THE ENGINE"];
-
-impl SiteExplanation {
-    fn text(&self) -> String {
-        let verdict = match (&self.reason, &self.meaning) {
-            _ if self.node.is_none() => {
-                "no node answers here, so engines ask other sites".to_owned()
-            }
-            _ if self.granted && self.rejection.is_some() => "GRANTED, but not to all".to_owned(),
-            _ if self.granted => "GRANTED".to_owned(),
-            (Some(reason), Some(meaning)) => format!("{reason}: {meaning}"),
-            _ if self.rejection.is_some() => "REJECTED".to_owned(),
-            (Some(_) | None, _) => "not known".to_owned(),
-        };
-        let mut text = format!("{}: {verdict}\n", self.site);
-        for line in [&self.rejection, &self.tenant_text, &self.expectation_text, &self.advice]
-            .into_iter()
-            .flatten()
-        {
-            text += &format!("{line}\n");
-        }
-        if self.units_waiting > 0 {
-            text += &format!("{} units are being waited for at all nodes\n", self.units_waiting);
-        }
-        if self.sets.is_empty() {
-            return text;
-        }
-        let numeric_columns = &COLUMNS[1..5];
-        let mut table = new_table(&COLUMNS, numeric_columns);
-        table.add_rows(self.sets.iter().map(SetExplanation::cells));
-        text + &render_table(&table)
-    }
-}
-
-impl SetExplanation {
-    fn cells(&self) -> [String; COLUMNS.len()] {
-        [
-            self.set.clone(),
-            self.units_entitled.to_string(),
-            self.units_in_use.to_string(),
-            self.units_free.to_string(),
-            self.units_frozen.to_string(),
-            self.obstacle_text.to_owned(),
-        ]
-    }
+fn site_text(dry_run: &v1::SiteOutlook) -> String {
+    let denial = describe_dry_run_denial(dry_run);
+    let rejection = non_empty(dry_run.rejection.clone());
+    let verdict = match denial {
+        _ if dry_run.node_id == 0 => "no node answers here, so engines ask other sites".to_owned(),
+        _ if dry_run.granted && rejection.is_some() => "GRANTED, but not to all".to_owned(),
+        _ if dry_run.granted => "GRANTED".to_owned(),
+        Some(denial) => format!("{}: {}", reason_name(dry_run.reason()), denial.meaning),
+        None if rejection.is_some() => "REJECTED".to_owned(),
+        None => "not known".to_owned(),
+    };
+    let waiting = dry_run.units_waiting;
+    let lines = [
+        Some(format!("{}: {verdict}", dry_run.site)),
+        rejection,
+        describe_dry_run_tenant(dry_run),
+        describe_expectation(dry_run),
+        denial.map(|denial| denial.advice.to_owned()),
+        (waiting > 0).then(|| format!("{waiting} units are being waited for at all nodes")),
+    ];
+    lines.into_iter().flatten().map(|line| line + "\n").collect()
 }

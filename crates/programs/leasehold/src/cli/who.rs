@@ -8,14 +8,16 @@ use std::collections::BTreeMap;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
 use jiff::Timestamp;
+use leasehold_display::Column::{Number, Text};
 use leasehold_display::{
-    UNLISTED_CALLS_NOTE, format_engine_instance, format_seconds, format_timestamp,
-    format_with_more, new_table, new_tenant_table, render_table,
+    Cell, CellFormats, Table, UNLISTED_CALLS_NOTE, format_rows, format_table, format_timestamp,
+    insert_tenants, or_dash, processes_table,
 };
 use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
+use super::denials::Terminal;
 use super::fanout::warn_of_silent_nodes;
 use super::print::{Code, hex, non_empty, print_notice};
 use super::{Failure, Output, timespan};
@@ -111,13 +113,6 @@ struct HolderRow {
     sdk_version: Option<String>,
     /// The random id of the engine's process, in hexadecimal.
     engine_instance: Option<String>,
-    #[serde(skip)]
-    short_instance: Option<String>,
-    /// For the table, in which a process has one row for all its features and tenants.
-    #[serde(skip)]
-    feature_label: String,
-    #[serde(skip)]
-    tenant_label: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -156,18 +151,21 @@ pub(super) async fn run(options: &WhoOptions, output: Output) -> Result<(), Fail
     } else {
         None
     };
-    let mut holders = HoldersOutput::new(response, now);
+    let mut holders = HoldersOutput::new(response.clone(), now);
     holders.tenants = holders.tenants.filter(|_| with_tenant_sums);
     warn_of_silent_nodes(&holders.silent_nodes, "their calls are");
     if holders.may_lack_calls {
         print_notice(Code::Incomplete, UNLISTED_CALLS_NOTE);
     }
-    output.print(&holders, |holders| match by {
-        HolderGrouping::Client => holders.clients_text(u64::from(*skip)),
-        HolderGrouping::Engine => holders.engines_text(u64::from(*skip)),
-        HolderGrouping::Site => holders.totals_text("SITE", |row| &row.site),
-        HolderGrouping::Feature => holders.totals_text("FEATURE", |row| &row.feature),
-        HolderGrouping::Tenant => holders.tenants_text(),
+    let now_ms = now.unwrap_or_default().as_millisecond();
+    let age_ms = |since_ms: i64| u64::try_from(now_ms - since_ms).unwrap_or(0);
+    let page = |table| page_text(&response, &table, u64::from(*skip));
+    output.print(&holders, |_| match by {
+        HolderGrouping::Client => page(clients_table(&response.holders)),
+        HolderGrouping::Engine => page(processes_table(&response.holders, &Terminal, age_ms)),
+        HolderGrouping::Site => totals_text(&response.features, "Site", |row| &row.site),
+        HolderGrouping::Feature => totals_text(&response.features, "Feature", |row| &row.feature),
+        HolderGrouping::Tenant => tenants_text(&response.tenants),
     })
 }
 
@@ -179,14 +177,11 @@ impl HoldersOutput {
         };
         let holder_row = |holder: v1::Holder| HolderRow {
             oldest_call_age_s: age_s(holder.since_unix_ms),
-            feature_label: format_with_more(&holder.feature, holder.more_features),
-            tenant_label: non_empty(format_with_more(&holder.tenant, holder.more_tenants)),
             engines: holder.engines,
             address: non_empty(holder.address),
             sdk_version: non_empty(holder.sdk_version),
             engine_instance: (!holder.engine_instance.is_empty())
                 .then(|| hex(&holder.engine_instance)),
-            short_instance: non_empty(format_engine_instance(&holder.engine_instance)),
             client: non_empty(holder.client),
             tenant: non_empty(holder.tenant),
             feature: holder.feature,
@@ -221,99 +216,77 @@ impl HoldersOutput {
     }
 }
 
-const CLIENT_COLUMNS: [&str; 8] =
-    ["CLIENT", "FEATURE", "SITE", "NODE", "UNITS", "CHECKOUTS", "SINCE", "ADDRESS"];
-const ENGINE_COLUMNS: [&str; 8] =
-    ["CLIENT", "ADDRESS", "SDK", "PROCESS", "FEATURE", "NODE", "UNITS", "OLDEST CALL"];
-
-impl HoldersOutput {
-    fn clients_text(&self, skipped: u64) -> String {
-        let rows = self.holders.iter().map(|row| (row.client_cells(), row.tenant.as_deref()));
-        let table = new_tenant_table(CLIENT_COLUMNS, &["UNITS", "CHECKOUTS"], rows);
-        self.page_text(&render_table(&table), skipped)
-    }
-
-    fn engines_text(&self, skipped: u64) -> String {
-        let rows = self.holders.iter().map(|row| (row.engine_cells(), row.tenant_label.as_deref()));
-        let table = new_tenant_table(ENGINE_COLUMNS, &["UNITS", "OLDEST CALL"], rows);
-        self.page_text(&render_table(&table), skipped)
-    }
-
-    fn tenants_text(&self) -> String {
-        let headers = ["TENANT", "FEATURE", "UNITS", "CHECKOUTS"];
-        let mut table = new_table(&headers, &headers[2..]);
-        table.add_rows(self.tenants.iter().flatten().map(|row| {
-            let tenant = row.tenant.as_deref().unwrap_or("-").to_owned();
-            [tenant, row.feature.clone(), row.units.to_string(), row.checkouts.to_string()]
-        }));
-        render_table(&table)
-    }
-
-    /// A table of holders, with the total and the way to the next page.
-    fn page_text(&self, table: &str, skipped: u64) -> String {
-        if self.holders.is_empty() {
-            return match self.count {
-                0 => "no client holds a license\n".to_owned(),
-                count => format!("there are only {count} rows\n"),
-            };
-        }
-        let units = self.features.iter().map(|row| row.units).fold(0, u64::saturating_add);
-        let mut text = format!("{table}\nunits in use: {units}");
-        let next_skip = skipped + self.holders.len() as u64;
-        let remaining = self.count.saturating_sub(next_skip);
-        if remaining > 0 {
-            text +=
-                &format!("; {remaining} more rows: add --skip {next_skip}, or use --by feature");
-        }
-        text + "\n"
-    }
-
-    /// A table of units and checkouts, grouped by `key`.
-    fn totals_text(&self, key_header: &str, key: fn(&HeldFeatureRow) -> &String) -> String {
-        let mut sums: BTreeMap<&String, [u64; 2]> = BTreeMap::new();
-        for feature in &self.features {
-            let [units, checkouts] = sums.entry(key(feature)).or_default();
-            *units = units.saturating_add(feature.units);
-            *checkouts += feature.checkouts;
-        }
-        let mut table = new_table(&[key_header, "UNITS", "CHECKOUTS"], &["UNITS", "CHECKOUTS"]);
-        table.add_rows(sums.iter().map(|(key, [units, checkouts])| {
-            [(*key).clone(), units.to_string(), checkouts.to_string()]
-        }));
-        render_table(&table)
-    }
-}
-
-impl HolderRow {
-    fn engine_cells(&self) -> [String; ENGINE_COLUMNS.len()] {
-        let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
+fn clients_table(holders: &[v1::Holder]) -> Table {
+    let columns = [
+        Text("Client"),
+        Text("Feature"),
+        Text("Site"),
+        Text("Node"),
+        Number("Units"),
+        Number("Checkouts"),
+        Text("Since"),
+        Text("Address"),
+    ];
+    let rows = holders.iter().map(|holder| {
         [
-            self.client.clone().unwrap_or_else(|| "unknown".to_owned()),
-            or_dash(self.address.clone()),
-            or_dash(self.sdk_version.clone()),
-            or_dash(self.short_instance.clone()),
-            self.feature_label.clone(),
-            super::members::node_name(self.node),
-            self.units.to_string(),
-            or_dash(self.oldest_call_age_s.map(format_seconds)),
-        ]
-    }
-
-    fn client_cells(&self) -> [String; CLIENT_COLUMNS.len()] {
-        [
-            self.client.clone().unwrap_or_else(|| "unknown".to_owned()),
-            self.feature.clone(),
-            self.site.clone(),
-            super::members::node_name(self.node),
-            self.units.to_string(),
-            self.checkouts.to_string(),
-            self.since.clone().unwrap_or_else(|| "-".to_owned()),
-            match self.engines {
-                engines @ 2.. => format!("{engines} engines"),
-                0 | 1 => self.address.clone().unwrap_or_else(|| "-".to_owned()),
+            or_dash(&holder.client),
+            (&holder.feature).into(),
+            (&holder.site).into(),
+            Terminal.node(holder.node_id),
+            holder.units.into(),
+            holder.checkouts.into(),
+            Terminal.time(holder.since_unix_ms),
+            match holder.engines {
+                engines @ 2.. => format!("{engines} engines").into(),
+                0 | 1 => or_dash(&holder.address),
             },
         ]
+    });
+    let tenants = holders.iter().map(|holder| (&*holder.tenant, 0));
+    insert_tenants(Table::new("", &columns, rows), columns.len(), tenants)
+}
+
+/// A table of holders, with the total and the way to the next page.
+fn page_text(response: &v1::ListHoldersResponse, table: &Table, skipped: u64) -> String {
+    if response.holders.is_empty() {
+        return match response.count {
+            0 => "no client holds a license\n".to_owned(),
+            count => format!("there are only {count} rows\n"),
+        };
     }
+    let units = response.features.iter().map(|row| row.units).fold(0, u64::saturating_add);
+    let mut text = format!("{}\nunits in use: {units}", format_table(table));
+    let next_skip = skipped + response.holders.len() as u64;
+    let remaining = response.count.saturating_sub(next_skip);
+    if remaining > 0 {
+        text += &format!("; {remaining} more rows: add --skip {next_skip}, or use --by feature");
+    }
+    text + "\n"
+}
+
+fn tenants_text(sums: &[v1::HeldByTenant]) -> String {
+    let rows = sums.iter().map(|row| {
+        [or_dash(&row.tenant), (&row.feature).into(), row.units.into(), row.checkouts.into()]
+    });
+    format_rows(&[Text("Tenant"), Text("Feature"), Number("Units"), Number("Checkouts")], rows)
+}
+
+/// A table of units and checkouts, grouped by `key`.
+fn totals_text(
+    held: &[v1::HeldFeature],
+    label: &str,
+    key: fn(&v1::HeldFeature) -> &String,
+) -> String {
+    let mut sums: BTreeMap<&String, [u64; 2]> = BTreeMap::new();
+    for feature in held {
+        let [units, checkouts] = sums.entry(key(feature)).or_default();
+        *units = units.saturating_add(feature.units);
+        *checkouts += feature.checkouts;
+    }
+    let rows = sums
+        .into_iter()
+        .map(|(key, [units, checkouts])| [Cell::from(key), units.into(), checkouts.into()]);
+    format_rows(&[Text(label), Number("Units"), Number("Checkouts")], rows)
 }
 
 #[cfg(test)]
@@ -332,12 +305,12 @@ mod tests {
             engines,
             ..v1::Holder::default()
         };
-        let holders = vec![holder(1), holder(3)];
-        let response = v1::ListHoldersResponse { holders, ..Default::default() };
-        let output = HoldersOutput::new(response, Timestamp::from_second(72).ok());
-        let addresses = output.holders.iter().map(|row| row.client_cells()[7].clone());
+        let holders = [holder(1), holder(3)];
+        let addresses = clients_table(&holders).rows.into_iter().map(|row| row[7].text.clone());
         assert_eq!(addresses.collect::<Vec<_>>(), ["2001:db8::7", "3 engines"]);
-        let expected = ["fleet", "2001:db8::7", "0.3.0", "abababab", "cpa", "0", "0", "1m 2s"];
-        assert_eq!(output.holders[0].engine_cells(), expected);
+        let table = processes_table(&holders, &Terminal, |since_ms| since_ms.abs_diff(52_000));
+        let expected =
+            ["fleet", "2001:db8::7", "0.3.0", "abababab", "cpa", "", "0", "0", "0", "42 s"];
+        assert_eq!(Vec::from_iter(table.rows[0].iter().map(Cell::plain_text)), expected);
     }
 }

@@ -15,6 +15,7 @@ use leasehold_admin::monitor::{Monitor, follow_readiness};
 use leasehold_host::Watchdog;
 use leasehold_node::actors::audit::AuditTask;
 use leasehold_node::actors::history::HistoryTask;
+use leasehold_node::actors::history::denial_log;
 use leasehold_node::actors::history::recorder::RecorderTask;
 use leasehold_node::actors::journal::JournalTask;
 use leasehold_node::actors::node_context::NodeContext;
@@ -86,6 +87,7 @@ impl ShutdownStages {
         });
         let history = HistoryTask::new(tasks.history, context.clone(), history);
         self.journal.spawn("history", |stop| run_on_dedicated_thread("history", history.run(stop)));
+        self.journal.spawn("denial log", |stop| denial_log::run(context.clone(), stop));
         let recorder = RecorderTask::new(context.clone());
         let consensus = context.consensus.clone();
         self.journal.spawn("recorder", |stop| {

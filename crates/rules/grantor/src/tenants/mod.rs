@@ -22,7 +22,7 @@ pub(super) mod tenant_units;
 use leasehold_ledger::id::{CheckoutId, ClientId, FeatureId, TenantId};
 use leasehold_ledger::policy::{CallTag, EvictionFilter, PolicyRule};
 use leasehold_ledger::time::{Moment, Now};
-use leasehold_messages::{Denial, DenialKind, FeatureUnits, PolicyReport, ResponseTicket};
+use leasehold_messages::{Cause, Denial, DenialKind, FeatureUnits, PolicyReport, ResponseTicket};
 use leasehold_types::limits::REPORTED_TENANT_POOLS_MAX;
 
 use crate::lease::catalog::CatalogCache;
@@ -243,6 +243,7 @@ impl CatalogCache {
                 feature: Some(line.feature.clone()),
                 units_entitled: cap.map_or(0, |(_, units)| units.get()),
                 retry_after_ms: 0,
+                cause: cap.map(|_| Cause::TooFew),
                 ..rule.into()
             })
         })

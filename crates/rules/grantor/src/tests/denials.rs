@@ -232,7 +232,8 @@ fn entitlement_cases() -> Vec<CheckoutDenialCase> {
     let not_entitled = |feature, units| feature_denial(DenialKind::NotEntitled, feature, 0, units);
     let ended = feature_denial(DenialKind::ContractEnded, "old", 0, 3);
     // An outage may make these sets available to this site, so the denial suggests a retry.
-    let retryable = |denial| Denial { retry_after_ms: 1_000, ..denial };
+    let retryable =
+        |denial| Denial { retry_after_ms: 1_000, cause: Some(Cause::AllInUse), ..denial };
     let standby = retryable(not_entitled("spare", 3));
     let maintenance = feature_denial(DenialKind::MaintenanceEnded, "cpa", 0, 5);
     let homed_elsewhere = retryable(not_entitled("asr.tier1", 5));

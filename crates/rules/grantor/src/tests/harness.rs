@@ -19,7 +19,8 @@ use leasehold_ledger::testing::fixture::{self, CLUSTER, bootstrapped_ledger, pro
 use leasehold_ledger::time::{Moment, Now, Timings};
 use leasehold_ledger::usage::CounterValues;
 use leasehold_messages::{
-    Denial, DenialKind, FeatureUnits, HandOverOutcome, LedgerOperation, PeerRequest, ResponseTicket,
+    Cause, Denial, DenialKind, FeatureUnits, HandOverOutcome, LedgerOperation, PeerRequest,
+    ResponseTicket,
 };
 use leasehold_types::entitlement::{Date, LicenseSet};
 
@@ -445,7 +446,9 @@ pub(super) fn feature_denial(
 ) -> Denial {
     let feature = Some(feature.parse().unwrap());
     let is_full = reason == DenialKind::Exhausted && in_use >= entitled;
-    let cause = is_full.then_some(leasehold_messages::Cause::AllInUse).or(reason.cause());
+    let is_too_large = reason == DenialKind::NotEntitled && entitled > 0;
+    let cause = is_full.then_some(Cause::AllInUse).or(is_too_large.then_some(Cause::TooFew));
+    let cause = cause.or(reason.cause());
     Denial { feature, units_in_use: in_use, units_entitled: entitled, cause, ..reason.into() }
 }
 
@@ -500,7 +503,7 @@ fn receipt_key() -> ReceiptKey {
 /// All `units` of `cpa` are at another node of the fixture, and those send no heartbeats.
 pub(super) fn exhausted_by_silent_node(units: u64) -> Denial {
     Denial {
-        cause: Some(leasehold_messages::Cause::Frozen),
+        cause: Some(Cause::Frozen),
         ..feature_denial(DenialKind::Exhausted, "cpa", units, units)
     }
 }

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use leasehold_ledger::id::{FeatureId, PoolId, SetName, SiteName};
 use leasehold_ledger::units::Units;
 use leasehold_ledger::{AwayPolicy, Catalog, NotServedReason, PoolSpec, SetRecord, SetState};
-use leasehold_messages::{Denial, DenialKind, FeatureUnits};
+use leasehold_messages::{Cause, Denial, DenialKind, FeatureUnits};
 use leasehold_types::entitlement::{Date, SetKind};
 use leasehold_types::limits::LINES_PER_RECEIPT_MAX;
 use smallvec::SmallVec;
@@ -212,6 +212,7 @@ impl PoolDirectory {
             (total < line.units).then(|| Denial {
                 feature: Some(line.feature.clone()),
                 units_entitled: total,
+                cause: Some(Cause::TooFew),
                 ..DenialKind::NotEntitled.into()
             })
         })
@@ -405,7 +406,8 @@ impl SetUnavailableReason {
             Self::Standby | Self::AwayFromHome => {
                 let denial: Denial = DenialKind::NotEntitled.into();
                 let retry_after_ms = OUTAGE_RETRY_AFTER_MS;
-                return Denial { retry_after_ms, units_entitled: entitled, ..denial };
+                let cause = Some(Cause::AllInUse);
+                return Denial { retry_after_ms, units_entitled: entitled, cause, ..denial };
             }
             Self::ContractEnded => DenialKind::ContractEnded,
             Self::MaintenanceEnded => DenialKind::MaintenanceEnded,

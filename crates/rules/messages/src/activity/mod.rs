@@ -24,6 +24,7 @@ use leasehold_ledger::id::{
 };
 use leasehold_ledger::is_default;
 use leasehold_ledger::policy::PolicyRule;
+use leasehold_types::limits::WAIT_MS_MAX;
 use serde::{Deserialize, Serialize};
 
 use crate::{Cause, DenialKind, FeatureUnits};
@@ -33,6 +34,9 @@ pub use recent_calls::{CallQueue, RecentCalls};
 /// A denied caller went without a license if no node grants its request id within this time after
 /// its last denial. Clients retry after 5 s at the latest.
 pub const RETRY_WINDOW_MS: u64 = 10_000;
+/// A caller waits for a minute at most. If no verdict has come in twice that time, none will come
+/// until there is a leader.
+pub const MAX_UNDECIDED_MS: u64 = 2 * WAIT_MS_MAX;
 /// If a hedged request waits at two nodes and both grant it, the engine returns the *surplus* grant within this time.
 pub const SURPLUS_GRANT_MS: u64 = 250;
 /// Grants are logged in batches, and the clocks of nodes are aligned only within a round trip.

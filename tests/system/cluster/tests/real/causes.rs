@@ -1,15 +1,14 @@
-//! For each cause of a denial, the engine's error, the commands and the dashboard say the same.
+//! For each cause of a denial, the engine's error, the commands, the dashboard and the log say the same.
 
-use std::assert_matches;
 use std::time::Duration;
 
 use leasehold_client::{
-    CauseText, CheckoutError, CheckoutOptions, Client, DenialCause, Guard, describe_cause,
+    CauseText, CheckoutError, CheckoutOptions, Client, DenialCause, Guard, describe_denial,
 };
 use leasehold_cluster_tests::{
     Cluster, ClusterSettings, Dashboard, EngineGroup, run_cli, wait_until,
 };
-use leasehold_local_cluster::vendor::production_set;
+use leasehold_local_cluster::vendor::{backup_set, production_set};
 use leasehold_types::entitlement::LicenseSet;
 use serde_json::Value;
 
@@ -25,6 +24,8 @@ struct Scene {
     dashboard: Dashboard,
     /// It knows only node 1, which also answers the commands.
     engine: Client,
+    /// The minute of each denial, and the end of its line in the log.
+    denied: Vec<(String, String)>,
 }
 
 async fn check_out(
@@ -52,7 +53,7 @@ impl Scene {
         cluster.apply_policy(1, POLICY).await;
         dashboard.sign_in(&mut cluster).await;
         let engine = EngineGroup::new().client(&cluster.engine_config(&[1], ""));
-        Self { cluster, dashboard, engine }
+        Self { cluster, dashboard, engine, denied: Vec::new() }
     }
 
     async fn run(&mut self, line: &str) -> String {
@@ -71,9 +72,10 @@ impl Scene {
         units: u64,
         cause: DenialCause,
     ) -> CauseText {
-        let text = describe_cause(cause).unwrap();
         let error = check_out(&self.engine, tenant, feature, units).await.unwrap_err();
-        assert_matches!(&error, CheckoutError::Denied(denial) if denial.cause() == cause);
+        let CheckoutError::Denied(denial) = &error else { panic!("{error}") };
+        assert_eq!(denial.cause(), cause, "{error}");
+        let text = describe_denial(denial.reason, denial.rule().unwrap_or_default(), cause);
         assert!(
             error.to_string().contains(text.meaning) && error.to_string().ends_with(text.advice),
             "{error}"
@@ -85,14 +87,39 @@ impl Scene {
         })
         .await;
         let denials = self.json("denials").await;
-        assert_eq!(
-            denials["denials"].as_array().unwrap().last().unwrap()["cause"],
-            text.name,
-            "{denials}"
+        let row = denials["denials"].as_array().unwrap().last().unwrap();
+        assert_eq!(row["cause"], text.name, "{denials}");
+        let minute = &row["at"].as_str().unwrap()[.."2026-12-24T18:55".len()];
+        let fields = format!(
+            r#"client="engine" tenant="{tenant}" feature="{feature}" units={units} site="site-1" cause="{}""#,
+            text.name
         );
+        self.denied.push((format!("{minute}Z"), fields));
         assert!(self.run("denials").await.contains(text.advice));
         assert!(self.page("/denials").contains(text.advice));
         text
+    }
+
+    /// Stops the nodes that run, and starts all. The manual's search in the log then finds each denial.
+    async fn restart_and_search_log(&mut self) {
+        for node in [3, 2, 1] {
+            if self.cluster.is_running(node) {
+                self.cluster.stop(node).await;
+            }
+        }
+        for node in [1, 2, 3] {
+            self.cluster.start_node(node);
+        }
+        wait_until("`denials` refers to the log", TIMEOUT, async || {
+            self.run("denials").await.contains("their logs have older ones").then_some(())
+        })
+        .await;
+        let log = self.cluster.log_since(1, 0);
+        let lines = Vec::from_iter(log.lines().filter(|line| line.contains("without a license")));
+        for (minute, fields) in &self.denied {
+            let is_found = lines.iter().any(|line| line.contains(minute) && line.ends_with(fields));
+            assert!(is_found, "no line has {minute} and {fields}: {lines:#?}");
+        }
     }
 
     fn page(&self, path: &str) -> String {
@@ -133,6 +160,21 @@ async fn a_cap_too_few_units_and_a_full_pool_are_told_apart() {
     let text = scene.deny("menu", "cpa", 1, DenialCause::AllInUse).await;
     // The caller at the cap is what the operator wanted.
     assert_eq!(scene.sees_harm(text).await["callers"]["went_without"], 2);
+    scene.restart_and_search_log().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_that_no_wait_would_serve_is_neither_a_typo_nor_told_to_wait() {
+    let spare = backup_set("spare", &["site-3"], [("tts", 5)]).unwrap();
+    let mut scene = Scene::start(ClusterSettings::quick(), vec![spare]).await;
+    let _call = start_call(&scene.engine, "menu", 1).await;
+    scene.deny("dialer", "cpa", 3, DenialCause::AboveCap).await;
+    scene.deny("menu", "tts", 1, DenialCause::StandbyOrOtherSite).await;
+    let text = scene.deny("menu", "cpa", 6, DenialCause::AboveEntitlement).await;
+    scene.sees_harm(text).await;
+    let denials = scene.run("denials").await;
+    assert!(!denials.contains("Wait until") && !denials.contains("feature's name"), "{denials}");
+    scene.restart_and_search_log().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -148,6 +190,7 @@ async fn an_ended_contract_is_red_before_any_caller_asks() {
     );
     let text = scene.deny("menu", "tts", 1, DenialCause::ContractEnded).await;
     scene.sees_harm(text).await;
+    scene.restart_and_search_log().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -173,6 +216,8 @@ async fn frozen_units_belong_to_the_outage_and_are_no_reason_to_buy() {
     );
     assert!(!scene.page("/").contains("buy"));
     assert_eq!(scene.json("denials").await["totals"]["denied_by_policy"], Value::Null);
+    assert!(!scene.run("status --details").await.contains("cap_reached"));
+    scene.restart_and_search_log().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -205,4 +250,5 @@ async fn a_lost_quorum_is_not_blamed_on_a_cap() {
     })
     .await;
     assert_eq!(denials["totals"]["denied_by_policy"], Value::Null, "{denials}");
+    scene.restart_and_search_log().await;
 }

@@ -102,7 +102,7 @@ async fn a_certificate_without_a_name_is_identified_and_a_dry_run_is_a_read() {
 const CANARY: &str = "canary-engine";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_name_of_a_client_is_in_no_report_no_log_and_no_file() {
+async fn the_name_of_a_client_is_in_no_report_and_in_no_file_but_the_log() {
     let mut cluster = Cluster::start(ClusterSettings::quick(), 2, &ENTITLED).await;
     for (units, code) in [("asr.tier1=8", 0), ("asr.tier1=1", 1)] {
         let output = run_engine_cli_as(&mut cluster, 1, CANARY, &["checkout", units]).await;
@@ -138,8 +138,17 @@ async fn the_name_of_a_client_is_in_no_report_no_log_and_no_file() {
         // A stop writes everything that is still in memory and has to be stored.
         cluster.stop(node).await;
     }
-    let (searched, found) = search_for_canary(CANARY, &cluster.path(""), &cluster.path("certs"));
+    let (searched, mut found) =
+        search_for_canary(CANARY, &cluster.path(""), &cluster.path("certs"));
+    let logs = [1, 2].map(|node| cluster.layout(node).log_path().display().to_string());
+    found.retain(|path| !logs.contains(path));
     assert!(searched > 20 && found.is_empty(), "{searched} files, found in {found:?}");
+    let log = cluster.log_since(1, 0) + &cluster.log_since(2, 0);
+    let naming = Vec::from_iter(log.lines().filter(|line| line.contains(CANARY)));
+    assert!(
+        !naming.is_empty() && naming.iter().all(|line| line.contains("calls without a license")),
+        "{naming:?}"
+    );
 }
 
 /// Searches all files below `folder`, except for those in `excluded`. Returns the number of files

@@ -55,7 +55,6 @@ async fn without_suppression_the_outputs_have_names_and_addresses_but_no_secrets
     let scene = Scene::play(false).await;
     scene.assert_no_secrets();
     scene.assert_engine_is_shown_as(NAME, &ADDRESS.to_string());
-    assert!(!scene.outputs_with(NAME.as_bytes()).contains("log"));
 }
 
 struct Scene {
@@ -315,6 +314,9 @@ impl Scene {
     }
 
     fn assert_engine_is_shown_as(&self, name: &str, address: &str) {
+        let denied =
+            self.outputs["log"].lines().find(|line| line.contains("without a license time="));
+        assert!(denied.is_some_and(|line| line.contains(name)), "{denied:?}");
         for (text, outputs) in [
             (name, ["metrics", "status", "who", "denials", "/engines", "/denials"]),
             (address, ["log", "audit", "metrics", "who", "denials", "/engines"]),

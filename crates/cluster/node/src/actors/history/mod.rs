@@ -12,6 +12,7 @@
 
 mod backfill;
 pub mod capacity;
+pub mod denial_log;
 pub mod recorder;
 pub mod tenants;
 
@@ -23,6 +24,7 @@ use backfill::{Backfill, BackfillEvent};
 use leasehold_actor::{BoxError, CancellationToken, Inbox, Mailbox, ReplyTo, mailbox};
 use leasehold_history::archive::recovery::RecoveringArchive;
 use leasehold_history::archive::{HistoryArchive, Resolution};
+use leasehold_history::denial_log::DenialLog;
 use leasehold_history::{CallerHealth, MinuteRecord, query};
 use leasehold_host::run_on_new_thread;
 use leasehold_ledger::ServiceOutage;
@@ -93,6 +95,8 @@ pub struct HistoryHandle {
     open_minute: watch::Sender<Option<Arc<MinuteRecord>>>,
     /// At the leader: the cluster's peak of each pool in the last seconds.
     pool_peaks: watch::Sender<BTreeMap<PoolId, u64>>,
+    /// The lines that [`denial_log`] has not written yet.
+    denial_log: watch::Sender<DenialLog>,
 }
 
 impl HistoryHandle {
@@ -220,6 +224,7 @@ pub fn history_mailbox() -> (HistoryHandle, HistoryInbox) {
         mailbox,
         open_minute: watch::Sender::default(),
         pool_peaks: watch::Sender::default(),
+        denial_log: watch::Sender::default(),
     };
     (handle, HistoryInbox(inbox))
 }

@@ -248,14 +248,18 @@ pub(crate) fn wire_denial(denial: Denial) -> v1::Denied {
             .map(|invalid| invalid.expected.to_owned())
             .unwrap_or_default(),
         rule: wire_rule(denial.rule).into(),
-        cause: wire_cause(denial.cause).into(),
+        cause: wire_cause(Some(denial.reason), denial.cause).into(),
     }
 }
 
 #[must_use]
-pub fn wire_cause(cause: Option<Cause>) -> v1::DenialCause {
+pub fn wire_cause(reason: Option<DenialKind>, cause: Option<Cause>) -> v1::DenialCause {
+    let is_not_entitled = reason == Some(DenialKind::NotEntitled);
     match cause {
         None => v1::DenialCause::Unspecified,
+        Some(Cause::AllInUse) if is_not_entitled => v1::DenialCause::StandbyOrOtherSite,
+        Some(Cause::TooFew) if is_not_entitled => v1::DenialCause::AboveEntitlement,
+        Some(Cause::TooFew) if reason == Some(DenialKind::Quota) => v1::DenialCause::AboveCap,
         Some(Cause::AllInUse) => v1::DenialCause::AllInUse,
         Some(Cause::TooFew) => v1::DenialCause::TooFew,
         Some(Cause::Frozen) => v1::DenialCause::Frozen,

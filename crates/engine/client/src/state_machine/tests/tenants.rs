@@ -1,6 +1,6 @@
 //! Tenants: waits at a full cap, and evictions. The conformance suite follows the tenant's name.
 
-use leasehold_wire::v1::PolicyRule;
+use leasehold_wire::v1::{DenialCause, PolicyRule};
 
 use super::*;
 
@@ -72,7 +72,9 @@ fn a_guard_that_is_dropped_during_its_eviction_is_checked_in() {
 }
 
 fn cap_denial(retry_after_ms: u64) -> Denied {
+    let cause = if retry_after_ms == 0 { DenialCause::AboveCap } else { DenialCause::Cap };
     Denied {
+        cause: cause.into(),
         rule: PolicyRule::CapReached.into(),
         feature: "cpa".to_owned(),
         units_entitled: 5,

@@ -46,18 +46,6 @@ pub(super) async fn page(context: &PageContext) -> Page {
     Page::new(TITLE, sections.into_iter().chain(short_reservations_section(context, &response)))
 }
 
-/// Inserts a column with the tenant of each row, unless no row has one.
-pub(super) fn with_tenant_column<'a>(
-    mut table: Table,
-    position: usize,
-    names: impl Iterator<Item = &'a String> + Clone,
-) -> Table {
-    if names.clone().any(|name| !name.is_empty()) {
-        table.insert_column(position, Text("Tenant"), names.map(|name| tenant_cell(name)));
-    }
-    table
-}
-
 /// A link to a tenant's page, or a dash for a call without a tenant.
 fn tenant_cell(name: &str) -> Cell {
     if name.is_empty() {

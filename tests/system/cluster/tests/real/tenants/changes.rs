@@ -89,7 +89,7 @@ async fn a_misspelled_tenant_is_counted_apart_and_one_process_of_a_fleet_is_evic
         evicted.iter().all(|call| !call.is_valid()).then_some(())
     })
     .await;
-    wait_for_text(&mut cluster, "denials", "calls that were evicted: 2").await;
+    wait_for_text(&mut cluster, "denials", "evicted: 2").await;
     assert!(kept.is_valid());
 }
 

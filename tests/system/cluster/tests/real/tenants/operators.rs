@@ -27,7 +27,7 @@ async fn operators_see_each_tenants_calls_and_the_rule_that_denies_it() {
     for (command, expected) in [
         ("who --by tenant", "default asr.tier1 3 1 dialer asr.tier1 3 1 menu asr.tier1 1 1"),
         ("who --tenant menu", "menu units in use: 1"),
-        ("denials --tenant dialer", "cap reached 3 of 3"),
+        ("denials --tenant dialer", "QUOTA: cap 3 of 3"),
         ("denials --tenant voices", "no such denial"),
         ("status --details", "3 kept free for tenants"),
         ("explain asr.tier1 --tenant dialer", "site-2: QUOTA"),
@@ -35,8 +35,11 @@ async fn operators_see_each_tenants_calls_and_the_rule_that_denies_it() {
         ("explain asr.tier1 --tenant menu --units 3", "site-2: GRANTED"),
         ("explain asr.tier1 --tenant menu --units 4", "site-2: EXHAUSTED: too few units are free"),
         ("explain asr.tier1", "`reserve` of other tenants"),
-        ("explain asr.tier1 --client reader", "`features` of tenant voices"),
-        ("explain asr.tier1 --client reader --tenant menu", "`clients` of tenant menu"),
+        ("explain asr.tier1 --client reader", "the tenant's `features` in the policy"),
+        (
+            "explain asr.tier1 --client reader --tenant menu",
+            "a tenant that has it in its `clients`",
+        ),
         ("who --tenant dailer", "no tenant `dailer`"),
         ("denials --tenant dailer", "no tenant `dailer`"),
         ("explain asr.tier1 --tenant dailer", "no tenant `dailer`"),
