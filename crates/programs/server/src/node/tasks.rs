@@ -87,7 +87,8 @@ impl ShutdownStages {
         });
         let history = HistoryTask::new(tasks.history, context.clone(), history);
         self.journal.spawn("history", |stop| run_on_dedicated_thread("history", history.run(stop)));
-        self.journal.spawn("denial log", |stop| denial_log::run(context.clone(), stop));
+        let log_context = context.clone();
+        self.journal.spawn("denial log", |stop| denial_log::run(log_context, stop));
         let recorder = RecorderTask::new(context.clone());
         let consensus = context.consensus.clone();
         self.journal.spawn("recorder", |stop| {
