@@ -135,6 +135,11 @@ def test_the_page_and_the_command_agree_on_what_was_bought_too_much(one_node, si
     person.sees("The figures cover under 0.1 % of this time")
     person.sees(re.compile(r"asr\.tier110010031 \w+ \d+3169under"), within="#table-features")
     person.sees("backupasr.tier2441", within="#table-backups")
+    with person.page.expect_download() as download:
+        person.follow("Download CSV")
+    for text in download.value.path().read_text(), node.command("capacity", "--csv").stdout:
+        lines = csv.DictReader(text.splitlines())
+        assert [it["peak"] for it in lines] == ["31", "10", "0"]
 
     # A feature keeps its history when it is no longer licensed.
     one_node.install(license_sets().replace("tts.emma", "tts.noah"))

@@ -3,6 +3,8 @@
 
 use std::fmt;
 
+use leasehold_types::names::FeatureId;
+
 /// `Display` gives the text for the command line. API and pages show only `message`.
 #[derive(Debug, thiserror::Error)]
 pub struct Rejection {
@@ -10,7 +12,17 @@ pub struct Rejection {
     /// The field of the request that must change.
     pub field: String,
     pub message: String,
+    pub term_conflict: Option<TermConflict>,
     command_hint: Option<String>,
+}
+
+/// Why an order for a whole contract does not fit one of its terms.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TermConflict {
+    /// The term would have too few or too many units of this feature.
+    Units(FeatureId),
+    /// The last term would end before it starts.
+    EndBeforeStart,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,12 +39,17 @@ impl RejectionKind {
             kind: self,
             field: field.to_owned(),
             message: message.into(),
+            term_conflict: None,
             command_hint: None,
         }
     }
 }
 
 impl Rejection {
+    pub(crate) fn in_term(self, conflict: TermConflict) -> Self {
+        Self { term_conflict: Some(conflict), ..self }
+    }
+
     /// Adds advice that helps only on the command line.
     pub(crate) fn hint(self, hint: impl Into<String>) -> Self {
         Self { command_hint: Some(hint.into()), ..self }

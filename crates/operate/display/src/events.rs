@@ -84,7 +84,7 @@ pub fn describe_event(event: &v1::Event) -> String {
 fn with_readable_duration(text: &str) -> Option<String> {
     let (before, rest) = text.split_once(" for ")?;
     let (seconds, after) = rest.split_once(':')?;
-    Some(format!("{before} for {}:{after}", format_duration(parse_duration_ms(seconds)?)))
+    Some(format!("{before} for {}:{after}", format_duration(parse_duration_ms(seconds).ok()?)))
 }
 
 #[cfg(test)]

@@ -16,12 +16,43 @@ pub fn format_minutes(ms: u64) -> String {
     format_duration(ms.div_ceil(60_000).saturating_mul(60_000))
 }
 
-/// Reads what [`format_duration`] prints, and what people write, such as `90 min` or `2 days`.
-#[must_use]
-pub fn parse_duration_ms(text: &str) -> Option<u64> {
-    let span: Span = text.parse().ok()?;
-    let duration = span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
-    u64::try_from(duration.as_millis()).ok()
+/// Why a text is not a duration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum_macros::Display)]
+pub enum DurationError {
+    #[strum(to_string = "expected a time such as 30s, 15m or 2h 30m")]
+    Malformed,
+    #[strum(
+        to_string = "`M` could mean minutes or months: write `m` for minutes, or days, such as 180d"
+    )]
+    AmbiguousUnit,
+    #[strum(to_string = "months and years differ in length: write days, such as 30d")]
+    CalendarUnit,
+}
+
+/// Reads what [`format_duration`] prints, and what people write, such as `90 min` or `2 Days`. Each
+/// duration that a person types passes through here.
+///
+/// # Errors
+/// If the text is malformed, or has the unit `M`.
+pub fn parse_span(text: &str) -> Result<Span, DurationError> {
+    let text = text.trim();
+    let span = text.to_lowercase().parse().map_err(|_| DurationError::Malformed)?;
+    // In ISO 8601, such as `PT6M`, the position says what `M` means.
+    let mut units = text.split(|letter: char| !letter.is_alphabetic());
+    if !text.contains(['P', 'p']) && units.any(|unit| unit == "M") {
+        return Err(DurationError::AmbiguousUnit);
+    }
+    Ok(span)
+}
+
+/// Like [`parse_span`], in milliseconds.
+///
+/// # Errors
+/// Also if the duration is negative, or has months or years.
+pub fn parse_duration_ms(text: &str) -> Result<u64, DurationError> {
+    let duration = parse_span(text)?.to_duration(SpanRelativeTo::days_are_24_hours());
+    let duration = duration.map_err(|_| DurationError::CalendarUnit)?;
+    u64::try_from(duration.as_millis()).map_err(|_| DurationError::Malformed)
 }
 
 /// A duration in a single unit: the largest unit that fits into it at least twice. For example, 90

@@ -41,6 +41,7 @@ mod process;
 mod release;
 mod settings;
 mod slow_syncs;
+mod support_bundle;
 pub mod surroundings;
 mod wait;
 pub mod witness;
@@ -71,6 +72,7 @@ pub use release::{
 };
 pub use settings::{ClusterSettings, NetworkMode};
 pub use slow_syncs::HANGING_SYNC;
+pub use support_bundle::collect_support_bundle;
 pub use wait::{
     sleep_checkout_ttl, sleep_for, wait_for_running_calls, wait_for_started_calls, wait_until,
 };

@@ -89,8 +89,9 @@ pub(super) async fn place(
         )?);
     }
     let preview = office.preview_order(options.installation, &request).await?;
-    out.set_field("preview", preview.lines.clone());
-    for line in preview.lines.iter().filter(|_| !out.is_json) {
+    let lines = Vec::from_iter(preview.lines.iter().map(ToString::to_string));
+    out.set_field("preview", lines.clone());
+    for line in lines.iter().filter(|_| !out.is_json) {
         writeln!(stderr, "{}", escape_unprintable(line))?;
     }
     if out.is_dry_run() {

@@ -33,8 +33,8 @@ use leasehold_types::limits::{NAME_BYTES_MAX, SETS_MAX};
 use leasehold_types::names::{FeatureId, SetName};
 use serde::{Deserialize, Serialize};
 
-use crate::rejection::Rejecting as _;
 use crate::rejection::RejectionKind::Conflict;
+use crate::rejection::{Rejecting as _, TermConflict};
 
 /// One of the changes that an order makes. The database stores them as JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -181,7 +181,10 @@ fn add_units(set: &mut LicenseSet, feature: &FeatureId, delta: i64) -> anyhow::R
         line.units = units.checked_add_signed(delta).ok_or_else(|| {
             let message =
                 format!("in {term}, {feature} has {units} units, so {delta:+} is impossible");
-            Conflict.of("units", message).hint("to change that term alone, use --sets")
+            Conflict
+                .of("units", message)
+                .in_term(TermConflict::Units(feature.clone()))
+                .hint("to change that term alone, use --sets")
         })?;
     }
     Ok(())

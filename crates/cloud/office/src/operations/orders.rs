@@ -3,6 +3,7 @@
 //! reply to its next report.
 
 use std::collections::BTreeSet;
+use std::fmt;
 
 use anyhow::{bail, ensure};
 use ed25519_dalek::SigningKey;
@@ -24,7 +25,7 @@ use crate::contracts::undo::{SoldTerms, undo_order};
 use crate::event::{AsText, ClusterFlag, Notice};
 use crate::paging::{ListPage, PageRequest};
 use crate::rejection::RejectionKind::{Conflict, Invalid};
-use crate::rejection::{Rejecting as _, Rejection};
+use crate::rejection::{Rejecting as _, Rejection, TermConflict};
 use crate::store::codes::{self, CodeKind, DEFAULT_VALID_DAYS};
 use crate::store::sales::{self, Installation, NewOrder, Order};
 use crate::store::{Connection, WriteTransaction, clusters, flags, reports};
@@ -41,13 +42,32 @@ pub struct OrderRequest {
 
 /// What an order would do. It has passed all checks.
 pub struct OrderPreview {
-    pub lines: Vec<String>,
-    /// Those of the lines that take units away.
+    pub lines: Vec<PreviewLine>,
+    /// The texts of the lines that take units away.
     pub losses: Vec<String>,
     /// A digest of what the installation has before and after the order.
     pub fingerprint: String,
     /// The sets after the order.
     pub sets: Vec<LicenseSet>,
+}
+
+/// `Display` gives the line for the command line and the API, which indent changes and losses.
+#[derive(Debug)]
+pub enum PreviewLine {
+    /// Names the installation.
+    Heading(String),
+    Change(String),
+    Loss(String),
+    Warning(String),
+}
+
+impl fmt::Display for PreviewLine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Heading(text) | Self::Warning(text) => f.write_str(text),
+            Self::Change(text) | Self::Loss(text) => write!(f, "  {text}"),
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -112,7 +132,9 @@ impl Office {
         let mut snapshot = self.store.read().await?;
         let plan = plan(&mut snapshot, installation, request).await?;
         let mut lines = plan.describe(&sales::features(&mut snapshot).await?);
-        lines.extend(plan.burst_warnings(&mut snapshot).await?);
+        lines.extend(
+            plan.burst_warnings(&mut snapshot).await?.into_iter().map(PreviewLine::Warning),
+        );
         Ok(OrderPreview {
             lines,
             losses: plan.losses(),
@@ -217,7 +239,10 @@ impl OrderRequest {
             let message = format!(
                 "in {term}, {feature} with units = {units} is out of range: expected 1 to {max}"
             );
-            return Invalid.of(field, message).hint("to change that term alone, use --sets");
+            return Invalid
+                .of(field, message)
+                .in_term(TermConflict::Units(feature.clone()))
+                .hint("to change that term alone, use --sets");
         }
         if let InvalidEntitlement::EndBeforeStart { set, starts, contract_end } = error
             && let Some(set) = term(set.clone()).filter(|_| field == "renew")
@@ -226,7 +251,10 @@ impl OrderRequest {
                 "the last term of {} starts on {starts}, so it can't end on {contract_end}",
                 set.contract_name()
             );
-            return Invalid.of(field, message).hint("to end an earlier term, use --sets");
+            return Invalid
+                .of(field, message)
+                .in_term(TermConflict::EndBeforeStart)
+                .hint("to end an earlier term, use --sets");
         }
         Invalid.of(field, error.to_string())
     }
@@ -471,28 +499,28 @@ impl OrderPlan {
     }
 
     /// Returns the lines of the preview: what changes, what stays behind, and which features no customer has yet.
-    fn describe(&self, existing_features: &BTreeSet<FeatureId>) -> Vec<String> {
+    fn describe(&self, existing_features: &BTreeSet<FeatureId>) -> Vec<PreviewLine> {
+        use PreviewLine::{Change, Heading, Loss, Warning};
         let Self { installation, before, after, contact_days_after: days, today } = self;
-        let mut lines = vec![format!("{}, {}:", installation.customer, installation.name)];
-        let gains_and_losses = unit_changes(before, after, *today);
-        lines.extend(gains_and_losses.iter().map(|change| format!("  {change}")));
-        lines.extend(self.indirect_losses().iter().map(|loss| format!("  {loss}")));
-        lines.extend(
-            describe_other_changes(before, after).iter().map(|change| format!("  {change}")),
-        );
+        let mut lines = vec![Heading(format!("{}, {}:", installation.customer, installation.name))];
+        lines.extend(unit_changes(before, after, *today).iter().map(|change| {
+            if change.is_loss() { Loss(change.to_string()) } else { Change(change.to_string()) }
+        }));
+        lines.extend(self.indirect_losses().into_iter().map(Loss));
+        lines.extend(describe_other_changes(before, after).into_iter().map(Change));
         if *days != installation.contact_days {
             let before = installation.contact_days;
-            lines.push(format!("  days without contact to the vendor: {before} → {days}"));
+            lines.push(Change(format!("days without contact to the vendor: {before} → {days}")));
         }
         let has_only_heading = lines.len() == 1;
         if has_only_heading {
-            lines.push("  nothing changes".to_owned());
+            lines.push(Change("nothing changes".to_owned()));
         }
-        lines.extend(left_behind(before, after, *today));
+        lines.extend(left_behind(before, after, *today).into_iter().map(Warning));
         if let Some(legacy) = &installation.legacy {
-            lines.push(format!("the legacy licenses of {legacy} stay as they are: to get this order, the customer must migrate"));
+            lines.push(Warning(format!("the legacy licenses of {legacy} stay as they are: to get this order, the customer must migrate")));
         }
-        lines.extend(describe_new_features(existing_features, after));
+        lines.extend(describe_new_features(existing_features, after).into_iter().map(Warning));
         lines
     }
 }

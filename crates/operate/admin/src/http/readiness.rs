@@ -107,7 +107,7 @@ impl Readiness {
     }
 
     /// Whether the node is ready, and a page with the failed checks or, if verbose, all checks.
-    pub(super) fn report(&self, is_verbose: bool) -> (bool, String) {
+    pub(crate) fn report(&self, is_verbose: bool) -> (bool, String) {
         let checks = self.checks.borrow();
         let is_ready = is_ready(&checks);
         let mut page = String::new();

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 
 use jiff::tz::TimeZone;
 use leasehold_display::{
-    format_enum_name, format_rough_duration, format_tenths, history_lost_calls,
-    history_went_without,
+    HISTORY_COLUMNS, format_enum_name, format_rough_duration, format_tenths, has_history_data,
+    history_cells,
 };
 use leasehold_pages::Column::{self, Number, Text};
 use leasehold_pages::{Block, Button, Cell, Form, Page, Section, Table, build_url};
@@ -22,8 +22,8 @@ use super::history::{
     DAY_S, FEW_FEATURES, FeatureHistory, Period, features_of_period, known_percent,
 };
 use super::{JUST_FETCHED_TEXT, PageContext, feature_cell, time_range};
-use crate::view::chart::{average_tenths, format_in};
-use crate::view::{calls_cell, result_section, seconds_cell};
+use crate::view::chart::format_in;
+use crate::view::{calls_cell, result_section};
 
 /// Without a chosen feature, this many get a chart.
 const MAX_CHARTS_SHOWN: usize = 3;
@@ -109,7 +109,7 @@ async fn all_features_usage(context: &PageContext, period: Period) -> Result<Vec
         Some((name.clone(), usage_cells(&context.overview.time_zone, total(name)?)))
     });
     let cells: BTreeMap<String, _> = cells.collect();
-    for (column, header) in USAGE_COLUMNS.into_iter().enumerate() {
+    for (column, header) in HISTORY_COLUMNS.into_iter().chain([KNOWN_COLUMN]).enumerate() {
         table.add_column(header, |row| {
             cells.get(&row[0].text).map(|cells| cells[column].clone()).into()
         });
@@ -143,11 +143,11 @@ async fn feature_usage(
     let zone = &context.overview.time_zone;
     let by_site = site_blocks(context, feature, period).await?;
     let history = FeatureHistory::fetch_for_chart(context, &[feature.to_owned()], period).await?;
-    let known_rows = history.feature_rows(feature).iter().rev().filter(|row| has_data(row));
+    let known_rows = history.feature_rows(feature).iter().rev().filter(|row| has_history_data(row));
     let to_row = |row: &&v1::HistoryRow| {
-        [vec![minute_cell(zone, row.from_unix_s)], usage_cells(zone, row).into()].concat()
+        [vec![minute_cell(zone, row.from_unix_s)], usage_cells(zone, row)].concat()
     };
-    let steps = Table::without_rows("steps", &[&[Text("From")], &USAGE_COLUMNS[..]].concat())
+    let steps = Table::without_rows("steps", &usage_columns("From"))
         .with_empty_text("Nothing is known of this time.")
         .fill_page(&Vec::from_iter(known_rows), to_row, &context.query);
     let mut blocks = vec![Block::Table(steps)];
@@ -180,8 +180,8 @@ async fn site_blocks(
     };
     let by_site = FeatureHistory::fetch(context, request).await?;
     let rows = by_site.feature_rows(feature).iter();
-    let rows = rows.map(|row| [vec![(&row.site).into()], usage_cells(zone, row).into()].concat());
-    let sites = Table::new("sites", &[&[Text("Site")], &USAGE_COLUMNS[..]].concat(), rows)
+    let rows = rows.map(|row| [vec![(&row.site).into()], usage_cells(zone, row)].concat());
+    let sites = Table::new("sites", &usage_columns("Site"), rows)
         .with_empty_text("Nothing is known of any site.");
     let table = Block::Table(sites.apply_query(&context.query));
     Ok(vec![table])
@@ -195,38 +195,17 @@ fn minute_cell(zone: &TimeZone, unix_s: i64) -> Cell {
     Cell::time(format_in(zone, unix_s, "%F %H:%M %Z"), unix_s)
 }
 
-/// In an outage, the use is often not known, but what happened to callers is.
-fn has_data(row: &v1::HistoryRow) -> bool {
-    row.used.is_some()
-        || row.calls.is_some_and(|calls| calls.lost_license > 0 || calls.went_without > 0)
-        || row.without_service_s.is_some_and(|seconds| seconds > 0)
+const KNOWN_COLUMN: Column<'_> = Number("Time known");
+
+/// The columns for [`usage_cells`], after a first one.
+fn usage_columns(first: &str) -> Vec<Column<'_>> {
+    [&[Text(first)], &HISTORY_COLUMNS[..], &[KNOWN_COLUMN]].concat()
 }
 
-/// The headers for [`usage_cells`].
-const USAGE_COLUMNS: [Column<'_>; 8] = [
-    Number("Peak"),
-    Text("Peak at"),
-    Number("Average"),
-    Number("Most waiting"),
-    Number("Lost calls"),
-    Number("Went without"),
-    Number("No service"),
-    Number("Time known"),
-];
-
-fn usage_cells(zone: &TimeZone, row: &v1::HistoryRow) -> [Cell; USAGE_COLUMNS.len()] {
-    let used = row.used;
-    let known_percent = known_percent(row);
-    [
-        used.map(|used| used.peak).into(),
-        used.filter(|used| used.peak > 0).map(|used| minute_cell(zone, used.peak_unix_s)).into(),
-        average_tenths(row).map(|tenths| Cell::with_sort_key(format_tenths(tenths), tenths)).into(),
-        used.map(|used| used.waiting).into(),
-        history_lost_calls(row).map(calls_cell).into(),
-        history_went_without(row).map(calls_cell).into(),
-        Cell::from(row.without_service_s.map(seconds_cell)).warn_if_any(),
-        Cell::with_sort_key(format!("{known_percent} %"), known_percent),
-    ]
+fn usage_cells(zone: &TimeZone, row: &v1::HistoryRow) -> Vec<Cell> {
+    let percent = known_percent(row);
+    let cells = history_cells(row, |unix_s| minute_cell(zone, unix_s), calls_cell);
+    cells.into_iter().chain([Cell::with_sort_key(format!("{percent} %"), percent)]).collect()
 }
 
 async fn billed_usage_blocks(context: &PageContext) -> Result<Vec<Block>, Status> {
@@ -341,8 +320,9 @@ mod tests {
             without_service_s: Some(62),
             ..Default::default()
         };
-        assert!(has_data(&row) && !has_data(&v1::HistoryRow::default()));
-        let texts = usage_cells(&TimeZone::UTC, &row).map(|cell| cell.text);
-        assert_eq!(texts, ["–", "–", "–", "–", "0", "97", "1m 2s", "0 %"]);
+        assert!(has_history_data(&row) && !has_history_data(&v1::HistoryRow::default()));
+        let texts =
+            Vec::from_iter(usage_cells(&TimeZone::UTC, &row).into_iter().map(|cell| cell.text));
+        assert_eq!(texts, ["–", "–", "–", "–", "97", "0", "1m 2s", "0 %"]);
     }
 }

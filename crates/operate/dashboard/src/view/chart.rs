@@ -6,6 +6,7 @@ use std::fmt::Display;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+pub(crate) use leasehold_display::average_tenths;
 use leasehold_display::{format_seconds, format_tenths, history_lost_calls, history_went_without};
 use leasehold_pages::build_url;
 use leasehold_pages::chart::{
@@ -259,11 +260,6 @@ pub(crate) fn sparkline(rows: &[HistoryRow], entitled: u64) -> String {
 
 pub(crate) fn peak(row: &HistoryRow) -> Option<u64> {
     Some(row.used?.peak)
-}
-
-/// The average is over the seconds with samples, so gaps don't lower it.
-pub(crate) fn average_tenths(row: &HistoryRow) -> Option<u64> {
-    row.used?.unit_s.saturating_mul(10).checked_div(row.known_s)
 }
 
 /// Such as `100`, or `100–120` if the units changed.

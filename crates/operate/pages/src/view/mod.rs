@@ -158,6 +158,8 @@ pub struct FormField {
     pub label: String,
     pub value: String,
     pub input: Input,
+    /// Follows the label in parentheses, unless it is empty.
+    hint: String,
     /// Why the value was rejected.
     error: Option<String>,
 }
@@ -547,7 +549,12 @@ impl FormField {
             label: label.into(),
             value: value.to_owned(),
             input,
+            hint: String::new(),
             error: None,
         }
+    }
+
+    pub fn with_hint(self, hint: &str) -> Self {
+        Self { hint: hint.to_owned(), ..self }
     }
 }

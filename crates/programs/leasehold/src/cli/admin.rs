@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
+use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -135,6 +136,8 @@ const MAX_POLICY_RESPONSE_BYTES: usize = 32 << 20;
 const MAX_CERTIFICATES_BYTES: usize = 256 << 20;
 /// Fits a run of diagnostics in a cluster of 100 nodes with the longest addresses, with a margin.
 const MAX_DIAGNOSTICS_BYTES: usize = 16 << 20;
+/// Fits the metrics of a node with the most features and tenants, with a margin.
+const MAX_METRICS_BYTES: usize = 128 << 20;
 /// The timeout for bootstrapping a cluster. Its first node waits up to 15 s for an election.
 /// Joining a cluster may take as long.
 pub(super) const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -160,6 +163,16 @@ impl AdminOptions {
     pub(super) fn addresses(&self) -> Result<Vec<String>, Failure> {
         let options = self.with_profile()?;
         Ok(with_learned(&options.admin, &options.learned.admin))
+    }
+
+    /// The options, except `--admin`, with which a child process connects as this one does.
+    pub(super) fn to_arguments(&self) -> Result<Vec<OsString>, Failure> {
+        let Self { ca, cert, key, plain_text, .. } = self.with_profile()?;
+        let profile = self.profile.load()?.map(|(name, _)| PathBuf::from(name));
+        let options = [("--profile", profile), ("--ca", ca), ("--cert", cert), ("--key", key)];
+        let given =
+            options.into_iter().filter_map(|(flag, value)| Some([flag.into(), value?.into()]));
+        Ok(given.flatten().chain(plain_text.then(|| "--plain-text".into())).collect())
     }
 
     /// Like [`AdminOptions::target`], for the node at `address`.
@@ -347,33 +360,23 @@ impl AdminTarget {
         AdminClient::new(self.channel.clone())
     }
 
-    /// Like [`AdminTarget::client`], for draining sites and activating spare licenses.
-    #[must_use]
     pub(super) fn failover(&self) -> FailoverClient<ProgressChannel> {
         FailoverClient::new(self.channel.clone())
     }
 
-    /// Like [`AdminTarget::client`], for the tenants' policy and evictions.
-    #[must_use]
     pub(super) fn policies(&self) -> PoliciesClient<ProgressChannel> {
         PoliciesClient::new(self.channel.clone())
             .max_decoding_message_size(MAX_POLICY_RESPONSE_BYTES)
     }
 
-    /// Like [`AdminTarget::client`], for usage.
-    #[must_use]
     pub(super) fn usage(&self) -> UsageClient<ProgressChannel> {
         UsageClient::new(self.channel.clone())
     }
 
-    /// Like [`AdminTarget::client`], for who holds licenses and whose requests were denied.
-    #[must_use]
     pub(super) fn engines(&self) -> EnginesClient<ProgressChannel> {
         EnginesClient::new(self.channel.clone())
     }
 
-    /// Like [`AdminTarget::client`], for the history of use.
-    #[must_use]
     pub(super) fn history(&self) -> HistoryClient<ProgressChannel> {
         HistoryClient::new(self.channel.clone()).max_decoding_message_size(MAX_HISTORY_BYTES)
     }
@@ -383,14 +386,10 @@ impl AdminTarget {
             .max_decoding_message_size(MAX_TENANT_USAGE_BYTES)
     }
 
-    /// Like [`AdminTarget::client`], for the node's dashboard.
-    #[must_use]
     pub(super) fn dashboard(&self) -> DashboardClient<ProgressChannel> {
-        DashboardClient::new(self.channel.clone())
+        DashboardClient::new(self.channel.clone()).max_decoding_message_size(MAX_METRICS_BYTES)
     }
 
-    /// Like [`AdminTarget::client`], for backups and recoveries.
-    #[must_use]
     pub(super) fn recovery(&self) -> RecoveryClient<ProgressChannel> {
         RecoveryClient::new(self.channel.clone()).max_decoding_message_size(MAX_BACKUP_BYTES)
     }
@@ -401,21 +400,15 @@ impl AdminTarget {
         self.address.get()
     }
 
-    /// Like [`AdminTarget::client`], for the audit trail.
-    #[must_use]
     pub(super) fn audit(&self) -> AuditClient<ProgressChannel> {
         AuditClient::new(self.channel.clone())
     }
 
-    /// Like [`AdminTarget::client`], for network diagnostics.
-    #[must_use]
     pub(super) fn diagnostics(&self) -> DiagnosticsClient<ProgressChannel> {
         DiagnosticsClient::new(self.channel.clone())
             .max_decoding_message_size(MAX_DIAGNOSTICS_BYTES)
     }
 
-    /// Like [`AdminTarget::client`], for the connection to the vendor.
-    #[must_use]
     pub(super) fn cloud(&self) -> CloudClient<ProgressChannel> {
         CloudClient::new(self.channel.clone())
     }

@@ -4,15 +4,17 @@
 use clap::Args;
 use jiff::tz::TimeZone;
 use leasehold_display::{
-    BACKUP_PEAK_NOTE, FORGOTTEN_ACTIVATIONS_NOTE, describe_capacity_coverage, format_bought_then,
-    format_distinct_minute, format_local_minute, format_share, new_table, render_table,
-    spare_units,
+    BACKUP_PEAK_NOTE, CAPACITY_COLUMNS, Cell, Column, FORGOTTEN_ACTIVATIONS_NOTE,
+    backup_capacity_table, capacity_cells, capacity_csv, describe_capacity_coverage,
+    format_distinct_minute, format_local_minute, format_rows, format_table, spare_units,
 };
+use leasehold_types::spreadsheet::LINE_FEED;
 use leasehold_wire::v1;
 use serde::Serialize;
 
 use super::admin::AdminOptions;
 use super::history::HistoryRange;
+use super::print::write_stdout;
 use super::timespan::{self, TimeArgument};
 use super::{Failure, Output};
 
@@ -33,6 +35,9 @@ pub(super) struct CapacityOptions {
     /// With --from: ends before this time (exclusive). The default is now.
     #[arg(long, value_name = "TIME", requires = "from")]
     until: Option<TimeArgument>,
+    /// Prints comma-separated values: a line for each feature.
+    #[arg(long)]
+    csv: bool,
     #[command(flatten)]
     connection: AdminOptions,
 }
@@ -81,7 +86,7 @@ struct BackupCapacityRow {
 }
 
 pub(super) async fn run(options: &CapacityOptions, output: Output) -> Result<(), Failure> {
-    let CapacityOptions { feature, period, from, until, connection } = options;
+    let CapacityOptions { feature, period, from, until, csv, connection } = options;
     let target = connection.target().await?;
     let now = timespan::fetch_node_time(&target).await?;
     let range = match (from, period) {
@@ -94,6 +99,9 @@ pub(super) async fn run(options: &CapacityOptions, output: Output) -> Result<(),
     let request = v1::ShowCapacityRequest { features, from, until, last_s: YEAR_S };
     let response = target.call(target.history().show_capacity(request)).await?;
     let zone = now.time_zone();
+    if *csv {
+        return write_stdout(&capacity_csv(&response, zone, LINE_FEED));
+    }
     output.print(&CapacityOutput::new(&response, zone), |_| text(&response, zone))
 }
 
@@ -137,39 +145,21 @@ fn text(response: &v1::ShowCapacityResponse, zone: &TimeZone) -> String {
         .map(|unix_s| format_distinct_minute(unix_s, zone));
     let coverage = describe_capacity_coverage(response);
     let heading = format!("from {from} until {until} ({})\n{coverage}\n", response.time_zone);
-    format!("{heading}\n{}{}", features_text(response), backups_text(response))
+    format!("{heading}\n{}{}", features_text(response, zone), backups_text(response))
 }
 
-fn features_text(response: &v1::ShowCapacityResponse) -> String {
+fn features_text(response: &v1::ShowCapacityResponse, zone: &TimeZone) -> String {
     if response.features.is_empty() {
         return "no feature is recorded for this time\n".to_owned();
     }
-    let headers = [
-        "FEATURE",
-        "BOUGHT THEN",
-        "BOUGHT TODAY",
-        "PEAK",
-        "USUAL PEAK",
-        "SPARE",
-        "CALLERS SHORT",
-        "COVERED",
-    ];
-    let duration_s = response.until_unix_s.abs_diff(response.from_unix_s);
-    let number = |number: Option<u64>| number.map_or("-".to_owned(), |number| number.to_string());
-    let mut table = new_table(&headers, &headers[1..]);
-    table.add_rows(response.features.iter().map(|row| {
-        [
-            row.feature.clone(),
-            format_bought_then(row).unwrap_or_else(|| "-".to_owned()),
-            row.bought_today.to_string(),
-            number(row.peak),
-            number(row.usual_peak),
-            number(spare_units(row)),
-            number(row.peak.map(|_| row.short_callers)),
-            format_share(row.known_s, duration_s),
-        ]
-    }));
-    render_table(&table)
+    let columns =
+        [&[Column::Text("Feature")], &CAPACITY_COLUMNS[..], &[Column::Number("Callers short")]];
+    let rows = response.features.iter().map(|row| {
+        let short_callers = Cell::from(row.peak.map(|_| row.short_callers));
+        [&[Cell::from(&row.feature)], &capacity_cells(response, row, zone)[..], &[short_callers]]
+            .concat()
+    });
+    format_rows(&columns.concat(), rows)
         + "\nUSUAL PEAK leaves out the busiest 1 % of the hours. SPARE is today's units above the peak\n"
 }
 
@@ -177,13 +167,8 @@ fn backups_text(response: &v1::ShowCapacityResponse) -> String {
     if response.backups.is_empty() {
         return String::new();
     }
-    let headers = ["BACKUP SET", "FEATURE", "BOUGHT TODAY", "LARGEST USE", "ACTIVATIONS"];
-    let mut table = new_table(&headers, &headers[2..]);
-    table.add_rows(response.backups.iter().map(|row| {
-        let numbers = [row.bought_today, row.peak, row.activations].map(|it| it.to_string());
-        [row.set.clone(), row.feature.clone()].into_iter().chain(numbers)
-    }));
-    let mut text = format!("\n{}\n{BACKUP_PEAK_NOTE}\n", render_table(&table));
+    let mut text =
+        format!("\n{}\n{BACKUP_PEAK_NOTE}\n", format_table(&backup_capacity_table(response)));
     if response.may_lack_activations {
         text += &format!("{FORGOTTEN_ACTIVATIONS_NOTE}\n");
     }
@@ -205,7 +190,7 @@ mod tests {
             v1::ShowCapacityResponse { until_unix_s: 7_200, features, ..Default::default() };
         let text = text(&response, &TimeZone::UTC);
         let row = text.lines().find(|line| line.starts_with("cpa")).unwrap();
-        assert_eq!(Vec::from_iter(row.split_whitespace()).join(" "), "cpa - 10 - - - - 0 %");
+        assert_eq!(Vec::from_iter(row.split_whitespace()).join(" "), "cpa - 10 - - - 0 % -");
         assert!(text.contains("the figures cover 0 % of this time"), "{text}");
         let row = &CapacityOutput::new(&response, &TimeZone::UTC).features[0];
         assert_eq!((row.peak, row.usual_peak, row.spare), (None, None, None));

@@ -10,10 +10,10 @@ use clap::{Args, ValueEnum};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ZonedDateTime};
 use leasehold_display::{
-    INEXACT_COUNT_NOTE, describe_outage, format_call_count, format_distinct_minute,
-    format_duration, format_list, format_local_minute, format_local_time, format_seconds,
-    format_tenths, history_lost_calls, history_went_without, known_call_count, new_table,
-    render_table,
+    Cell, Column, HISTORY_COLUMNS, INEXACT_COUNT_NOTE, describe_outage, format_call_count,
+    format_distinct_minute, format_duration, format_list, format_local_minute, format_local_time,
+    format_rows, has_history_data, history_cells, history_lost_calls, history_went_without,
+    known_call_count,
 };
 use leasehold_types::spreadsheet::{LINE_FEED, csv_line, text_cell};
 use leasehold_wire::v1;
@@ -119,16 +119,8 @@ struct HistoryOutputRow {
     lost_calls_exact: bool,
     /// For how many seconds no node of the cluster could grant a license. `null` if not known.
     without_service_s: Option<u64>,
-    /// `went_without` and `lost_calls` for the table. `None`: nothing of this time is recorded.
     #[serde(skip)]
-    call_counts: [Option<v1::CallCount>; 2],
-    #[serde(skip)]
-    duration_s: u64,
-    /// `from` and `peak_at` for the table, where the hour that occurs twice has its offset.
-    #[serde(skip)]
-    from_label: String,
-    #[serde(skip)]
-    peak_at_label: Option<String>,
+    source: v1::HistoryRow,
 }
 
 pub(super) async fn run(options: &HistoryOptions, output: Output) -> Result<(), Failure> {
@@ -226,7 +218,6 @@ impl From<v1::ShowHistoryResponse> for HistoryOutput {
     fn from(response: v1::ShowHistoryResponse) -> Self {
         let zone = TimeZone::get(&response.time_zone).unwrap_or(TimeZone::UTC);
         let local_time = |unix_s| format_local_minute(unix_s, &zone);
-        let label = |unix_s| format_distinct_minute(unix_s, &zone);
         let rows = response.rows.into_iter().map(|row| {
             let used = row.used;
             let peak_unix_s = used.filter(|used| used.peak > 0).map(|used| used.peak_unix_s);
@@ -236,8 +227,8 @@ impl From<v1::ShowHistoryResponse> for HistoryOutput {
                 from: local_time(row.from_unix_s),
                 from_unix_s: row.from_unix_s,
                 until: local_time(row.until_unix_s),
-                feature: row.feature,
-                site: Some(row.site).filter(|site| !site.is_empty()),
+                feature: row.feature.clone(),
+                site: Some(row.site.clone()).filter(|site| !site.is_empty()),
                 known_s: row.known_s,
                 unit_seconds: used.map(|used| used.unit_s),
                 peak: used.map(|used| used.peak),
@@ -248,10 +239,7 @@ impl From<v1::ShowHistoryResponse> for HistoryOutput {
                 lost_calls: lost_calls.and_then(known_call_count),
                 lost_calls_exact: lost_calls.is_some_and(|count| count.is_exact),
                 without_service_s: row.without_service_s,
-                call_counts: [went_without, lost_calls],
-                duration_s: u64::try_from(row.until_unix_s - row.from_unix_s).unwrap_or(0),
-                from_label: label(row.from_unix_s),
-                peak_at_label: peak_unix_s.map(label),
+                source: row,
             }
         });
         let outages = response.outages.iter().map(|outage| HistoryOutageRow {
@@ -267,18 +255,6 @@ impl From<v1::ShowHistoryResponse> for HistoryOutput {
     }
 }
 
-const COLUMNS: [&str; 10] = [
-    "FROM",
-    "FEATURE",
-    "SITE",
-    "PEAK",
-    "PEAK AT",
-    "AVERAGE",
-    "WAITING",
-    "WENT WITHOUT",
-    "LOST CALLS",
-    "NO SERVICE",
-];
 /// Imports rely on the number of columns, so later ones need `--all-columns`.
 const DEFAULT_CSV_COLUMN_COUNT: usize = 12;
 const CSV_COLUMNS: [&str; 16] = [
@@ -304,7 +280,10 @@ impl HistoryOutput {
     fn text(&self) -> String {
         let mut notes: Vec<String> =
             self.outages.iter().map(|outage| format!("outage: {}", outage.text)).collect();
-        let mut counts = self.visible_rows().flat_map(|row| row.call_counts).flatten();
+        let mut counts = self
+            .visible_rows()
+            .flat_map(|row| [history_went_without(&row.source), history_lost_calls(&row.source)])
+            .flatten();
         if counts.any(|count| !count.is_exact) {
             notes.push(INEXACT_COUNT_NOTE.to_owned());
         }
@@ -314,18 +293,22 @@ impl HistoryOutput {
         if self.rows.is_empty() {
             return format!("no use of any feature is recorded for this time\n{notes}");
         }
-        let from_header = format!("{} ({})", COLUMNS[0], self.time_zone);
-        let headers = [&[from_header.as_str()], &COLUMNS[1..]].concat();
-        let mut table = new_table(&headers, &[&["PEAK"], &COLUMNS[5..]].concat());
-        table.add_rows(self.visible_rows().map(HistoryOutputRow::cells));
-        render_table(&table) + &notes
+        let from = format!("From ({})", self.time_zone);
+        let columns = [&[from.as_str(), "Feature", "Site"].map(Column::Text), &HISTORY_COLUMNS[..]];
+        let zone = self.zone();
+        format_rows(&columns.concat(), self.visible_rows().map(|row| row.cells(&zone))) + &notes
+    }
+
+    fn zone(&self) -> TimeZone {
+        TimeZone::get(&self.time_zone).unwrap_or(TimeZone::UTC)
     }
 
     /// The rows for the table. Consecutive steps without any data are collapsed into the first one.
     fn visible_rows(&self) -> impl Iterator<Item = &HistoryOutputRow> {
         // A step is one time interval. It has a row for each feature and site.
         let steps = self.rows.chunk_by(|row, next| row.from_unix_s == next.from_unix_s);
-        let is_unknown = |step: &[HistoryOutputRow]| step.iter().all(HistoryOutputRow::is_blank);
+        let is_unknown =
+            |step: &[HistoryOutputRow]| !step.iter().any(|row| has_history_data(&row.source));
         let mut previous_was_unknown = false;
         let shown = steps.filter(move |step| {
             let is_repeated = previous_was_unknown && is_unknown(step);
@@ -339,7 +322,9 @@ impl HistoryOutput {
     fn gaps_warning(&self) -> Option<String> {
         // Short gaps are normal: nodes restart, and the newest seconds are not recorded yet.
         const TOLERATED_S: u64 = 120;
-        let missing_s = |row: &HistoryOutputRow| row.duration_s.saturating_sub(row.known_s);
+        let missing_s = |HistoryOutputRow { source: row, .. }: &HistoryOutputRow| {
+            row.until_unix_s.abs_diff(row.from_unix_s).saturating_sub(row.known_s)
+        };
         let max_missing_s =
             self.rows.iter().map(missing_s).max().filter(|seconds| *seconds > TOLERATED_S)?;
         Some(format!(
@@ -353,7 +338,8 @@ impl HistoryOutput {
     fn inexact_rows_warning(&self) -> Option<String> {
         let rows =
             self.rows.iter().filter(|row| row.went_without.is_some() && !row.went_without_exact);
-        let rows = format_list(rows.map(|row| format!("{} from {}", row.feature, row.from_label)));
+        let from = |row: &HistoryOutputRow| format_distinct_minute(row.from_unix_s, &self.zone());
+        let rows = format_list(rows.map(|row| format!("{} from {}", row.feature, from(row))));
         (!rows.is_empty()).then(|| {
             format!("went_without is not exact for {rows}: --all-columns marks each such row")
         })
@@ -368,30 +354,14 @@ impl HistoryOutput {
 }
 
 impl HistoryOutputRow {
-    fn is_blank(&self) -> bool {
-        let harm = [self.went_without, self.lost_calls, self.without_service_s];
-        self.known_s == 0 && harm.into_iter().flatten().all(|number| number == 0)
-    }
-
-    fn cells(&self) -> [String; COLUMNS.len()] {
-        let number =
-            |number: Option<u64>| number.map_or("-".to_owned(), |number| number.to_string());
-        let average_tenths =
-            self.unit_seconds.and_then(|unit_s| (unit_s * 10).checked_div(self.known_s));
-        let [went_without, lost_calls] =
-            self.call_counts.map(|count| count.map_or("-".to_owned(), format_call_count));
-        [
-            self.from_label.clone(),
-            self.feature.clone(),
-            self.site.clone().unwrap_or_else(|| "all".to_owned()),
-            number(self.peak),
-            self.peak_at_label.clone().unwrap_or_else(|| "-".to_owned()),
-            average_tenths.map_or("-".to_owned(), format_tenths),
-            number(self.waiting),
-            went_without,
-            lost_calls,
-            self.without_service_s.map_or("-".to_owned(), format_seconds),
-        ]
+    fn cells(&self, zone: &TimeZone) -> Vec<Cell> {
+        let minute = |unix_s| Cell::from(format_distinct_minute(unix_s, zone));
+        let site = self.site.as_deref().unwrap_or("all");
+        let figures = history_cells(&self.source, minute, |calls| format_call_count(calls).into());
+        [minute(self.from_unix_s), (&self.feature).into(), site.into()]
+            .into_iter()
+            .chain(figures)
+            .collect()
     }
 
     fn csv_cells(&self, time_zone: &str) -> [String; CSV_COLUMNS.len()] {
@@ -477,7 +447,7 @@ mod tests {
         let history = HistoryOutput::from(v1::ShowHistoryResponse { rows, ..Default::default() });
         let row = &history.rows[0];
         assert_eq!((row.went_without, row.went_without_exact), (Some(0), false));
-        assert_eq!(row.cells()[7], "?");
+        assert_eq!(row.cells(&TimeZone::UTC)[7].text, "?");
     }
 
     #[test]
@@ -497,7 +467,8 @@ mod tests {
         assert!(history(Vec::new()).text().contains(outage));
         let history = history(vec![row(0, 0), row(3_600, 4)]);
         let last_row = history.visible_rows().last().unwrap();
-        assert_eq!(last_row.cells()[7..9], ["?", "4?"]);
+        let cells = last_row.cells(&TimeZone::UTC);
+        assert_eq!([&cells[7].text, &cells[8].text], ["?", "4?"]);
         assert_eq!((last_row.went_without, last_row.lost_calls), (None, Some(4)));
         assert!(history.text().contains(INEXACT_COUNT_NOTE));
     }

@@ -58,6 +58,7 @@ mod shell;
 mod site;
 mod status;
 mod strangers;
+mod support_bundle;
 mod tenant_history;
 #[cfg(test)]
 mod tests;
@@ -112,6 +113,7 @@ const GROUPS: &[CommandGroup] = &[
             "outage",
             "audit",
             "doctor",
+            "support-bundle",
         ],
     },
     CommandGroup {
@@ -212,6 +214,8 @@ enum CliCommand {
     Audit(audit::AuditOptions),
     /// Checks the network from a node to the other nodes and to the vendor, and says what to repair.
     Doctor(doctor::DoctorOptions),
+    /// Writes an archive for your vendor's support, from all nodes that answer. It has no keys or tokens.
+    SupportBundle(support_bundle::SupportBundleOptions),
     /// Runs a command under a license, which it holds until the command ends.
     Run(run::RunArguments),
     /// Checks out units, as an engine does, and prints the receipt.
@@ -303,6 +307,7 @@ async fn run_command(CliArguments { output, command }: CliArguments) -> Result<E
         CliCommand::History(options) => history::run(&options, output).await,
         CliCommand::Audit(options) => audit::run(&options, output).await,
         CliCommand::Doctor(options) => doctor::run(&options, output).await,
+        CliCommand::SupportBundle(options) => Box::pin(support_bundle::run(&options, output)).await,
         CliCommand::Checkout(arguments) => engine::checkout(arguments, output).await,
         CliCommand::Renew(arguments) => engine::renew(arguments, output).await,
         CliCommand::Checkin(arguments) => engine::checkin(arguments, output).await,

@@ -2,8 +2,9 @@
 //! busiest minute. Unknown values are never printed as zero, and those with gaps are marked.
 
 use jiff::tz::TimeZone;
+use leasehold_display::Column::{Number, Text};
 use leasehold_display::{
-    format_distinct_minute, format_local_minute, format_tenths, new_table, render_table,
+    Cell, format_distinct_minute, format_local_minute, format_rows, format_tenths,
 };
 use leasehold_types::spreadsheet::{LINE_FEED, csv_line, text_cell};
 use leasehold_wire::v1;
@@ -108,17 +109,24 @@ fn text(response: &v1::ShowTenantHistoryResponse, zone: &TimeZone) -> String {
         return "no use is recorded for this time; tenants are recorded while there is a policy\n"
             .to_owned();
     }
-    let from_header = format!("FROM ({})", response.time_zone);
-    let headers = [&*from_header, "TENANT", "FEATURE", "BUSIEST MINUTE", "AT", "AVERAGE", "DENIED"];
-    let mut table = new_table(&headers, &["BUSIEST MINUTE", "AVERAGE", "DENIED"]);
+    let from = format!("From ({})", response.time_zone);
+    let columns = [
+        Text(&from),
+        Text("Tenant"),
+        Text("Feature"),
+        Number("Busiest minute"),
+        Text("At"),
+        Number("Average"),
+        Number("Denied"),
+    ];
     let mut steps: Vec<&[v1::TenantHistoryRow]> =
         response.rows.chunk_by(|row, next| row.from_unix_s == next.from_unix_s).collect();
     // A long gap shows only its first step.
     steps.dedup_by(|step, previous| {
         step.iter().chain(*previous).all(|row| row.known_s + row.denied_callers == 0)
     });
-    table.add_rows(steps.into_iter().flatten().map(|row| cells(row, zone)));
-    let mut text = render_table(&table)
+    let rows = steps.into_iter().flatten().map(|row| cells(row, zone).map(Cell::from));
+    let mut text = format_rows(&columns, rows)
         + "\nBUSIEST MINUTE is the highest one-minute average. DENIED includes callers at a cap\n";
     if response.rows.iter().any(|row| !row.is_complete) {
         text.push_str(

@@ -9,7 +9,7 @@ use jiff::civil::{Date, Time};
 use jiff::fmt::temporal::Pieces;
 use jiff::tz::TimeZone;
 use jiff::{Span, Timestamp, ZonedDateTime};
-use leasehold_display::{configured_time_zone, parse_duration_ms};
+use leasehold_display::{DurationError, parse_duration_ms, parse_span};
 use leasehold_wire::v1;
 use std::str::FromStr;
 
@@ -17,32 +17,36 @@ use super::{AdminTarget, Failure};
 
 /// Parses a duration into milliseconds. It must not be zero.
 pub(super) fn parse(text: &str) -> Result<u64, String> {
-    Some(parse_or_zero(text)?).filter(|ms| *ms > 0).ok_or_else(invalid_duration_text)
+    Some(parse_or_zero(text)?)
+        .filter(|ms| *ms > 0)
+        .ok_or_else(|| DurationError::Malformed.to_string())
 }
 
 /// Like [`parse`], but also accepts zero: `0s`.
 pub(super) fn parse_or_zero(text: &str) -> Result<u64, String> {
-    parse_duration_ms(text).ok_or_else(invalid_duration_text)
-}
-
-fn invalid_duration_text() -> String {
-    "expected a time such as 30s, 15m or 2h 30m".to_owned()
+    parse_duration_ms(text).map_err(|error| error.to_string())
 }
 
 /// The present by the cluster's clock, in the time zone of the node's configuration.
 pub(super) async fn fetch_node_time(target: &AdminTarget) -> Result<ZonedDateTime, Failure> {
-    let mut dashboard = target.dashboard();
-    let response = target.call(dashboard.show_settings(v1::ShowSettingsRequest {}));
-    let v1::ShowSettingsResponse { settings, cluster_unix_ms, .. } = response.await?;
-    let name = configured_time_zone(&settings);
-    let zone = TimeZone::get(name).map_err(|_| {
+    let settings =
+        target.call(target.dashboard().show_settings(v1::ShowSettingsRequest {})).await?;
+    let mut name = settings.time_zone;
+    if name.is_empty() {
+        // Each answer about the history names the zone, too, but needs a working archive.
+        let detail = v1::HistoryDetail::Shortages.into();
+        let request = v1::ShowHistoryRequest { last_s: 60, detail, ..Default::default() };
+        name = target.call(target.history().show_history(request)).await?.time_zone;
+    }
+    let zone = TimeZone::get(&name).map_err(|_| {
         Failure::failed(format!(
             "this program does not know the node's time zone {name}: use the node's version of \
              `leasehold`"
         ))
     })?;
-    let now =
-        cluster_unix_ms.and_then(|ms| Timestamp::from_second((ms / 1_000).cast_signed()).ok());
+    let now = settings
+        .cluster_unix_ms
+        .and_then(|ms| Timestamp::from_second((ms / 1_000).cast_signed()).ok());
     Ok(now.unwrap_or_else(Timestamp::now).to_zoned_datetime(zone))
 }
 
@@ -164,8 +168,14 @@ impl FromStr for TimeArgument {
             let day = (!day.is_empty()).then(|| parse_day(day)).transpose()?;
             return Ok(Self::Clock { day, time, zone });
         }
-        if let Some(span) = parse_ago(&text.to_ascii_lowercase()) {
-            return Ok(Self::Ago(span));
+        if text.eq_ignore_ascii_case("now") {
+            return Ok(Self::Ago(Span::new()));
+        }
+        // `2h`, `2h ago` and `-2h` mean the same, but `+2h` is not in the past.
+        match parse_span(text) {
+            Ok(span) if !text.starts_with('+') => return Ok(Self::Ago(span.abs())),
+            Ok(_) | Err(DurationError::Malformed) => {}
+            Err(error) => return Err(error.to_string()),
         }
         let (first, last) = match numbers(text, '-').as_deref() {
             Some(&[year @ 1000..=9999]) => {
@@ -207,15 +217,6 @@ fn parse_iso_8601(text: &str) -> Result<Option<TimeArgument>, String> {
         None => pieces.to_time_zone().map_err(|_| "the time zone in brackets is unknown")?,
     };
     Ok(Some(TimeArgument::Clock { day: Some(day), time, zone }))
-}
-
-fn parse_ago(text: &str) -> Option<Span> {
-    if text == "now" {
-        return Some(Span::new());
-    }
-    // `2h`, `2h ago` and `-2h` mean the same, but `+2h` is not in the past.
-    let span: Span = text.parse().ok().filter(|_| !text.starts_with('+'))?;
-    Some(span.abs())
 }
 
 fn parse_day(text: &str) -> Result<Day, String> {
@@ -294,6 +295,9 @@ mod tests {
             assert_eq!(parse(text), Ok(ms), "{text}");
         }
         assert_eq!(parse_or_zero("0s"), Ok(0));
+        assert_eq!([parse(" 4H "), parse("PT240M")], [Ok(14_400_000), Ok(14_400_000)]);
+        assert!(parse("1h 6M").unwrap_err().contains("minutes or months"));
+        assert!(parse("6mo").unwrap_err().contains("differ in length"));
         for wrong in ["", "5", "0s", "soon", "-5m", "1 month"] {
             assert!(parse(wrong).is_err(), "{wrong}");
         }
@@ -327,6 +331,7 @@ mod tests {
             ("2h", "2026-12-24T07:00:00Z"),
             ("30m ago", "2026-12-24T08:30:00Z"),
             ("2 days", "2026-12-22T09:00:00Z"),
+            ("6 Months", "2026-06-24T08:00:00Z"),
             (" Today ", "2026-12-23T23:00:00Z"),
             ("yesterday", "2026-12-22T23:00:00Z"),
             ("yesterday 9:30", "2026-12-23T08:30:00Z"),
@@ -364,6 +369,8 @@ mod tests {
             ("+2h", "expected a time such as"),
             ("größer:ü", "time of day"),
             ("5", "needs a unit"),
+            ("6M", "minutes or months"),
+            ("6 M ago", "minutes or months"),
             ("24.12.2026", "year-month-day"),
             ("12/01/2026 14:30", "year-month-day"),
             ("2026-24-12", "no month 24"),

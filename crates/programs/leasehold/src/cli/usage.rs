@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use jiff::ZonedDateTime;
-use leasehold_display::{new_table, render_table, set_kind_name};
+use leasehold_display::{Cell, Column, format_rows, set_kind_name};
 use leasehold_server::{ReportSpool, StoredJournal, read_usage};
 use leasehold_types::spreadsheet::{LINE_FEED, csv_line, text_cell};
 use leasehold_wire::v1;
@@ -376,13 +376,10 @@ impl DailyUsageOutput {
         if self.rows.is_empty() && self.burst_use.is_empty() {
             return "nothing was used on these days\n".to_owned();
         }
-        let mut headers = DAILY_COLUMNS.map(|header| header.to_uppercase().replace('_', " "));
-        headers[0] = format!("{} ({zone_name})", headers[0]);
-        let headers = headers.each_ref().map(String::as_str);
-        let numeric_columns = &headers[4..];
-        let mut table = new_table(&headers, numeric_columns);
-        table.add_rows(self.rows.iter().map(|row| row.cells("unknown", str::to_owned)));
-        render_table(&table) + &burst::section(&self.burst_use)
+        let day = format!("day ({zone_name})");
+        let labels = [&[day.as_str()], &DAILY_COLUMNS[1..]].concat();
+        let rows = self.rows.iter().map(|row| row.cells("unknown", str::to_owned));
+        format_csv_rows(&labels, 4, rows) + &burst::section(&self.burst_use)
     }
 }
 
@@ -416,13 +413,21 @@ impl UsageTotalsRow {
 }
 
 fn rows_text(rows: &[&UsageTotalsRow]) -> String {
-    let headers = TOTALS_COLUMNS
-        .map(|header| header.replace("folded", "replicated").to_uppercase().replace('_', " "));
-    let headers = headers.each_ref().map(String::as_str);
-    let numeric_columns = &headers[3..];
-    let mut table = new_table(&headers, numeric_columns);
-    table.add_rows(rows.iter().map(|row| row.cells(str::to_owned)));
-    render_table(&table)
+    let labels = TOTALS_COLUMNS.map(|label| label.replace("folded", "replicated"));
+    format_csv_rows(&labels, 3, rows.iter().map(|row| row.cells(str::to_owned)))
+}
+
+/// A table with the columns of a CSV file. Numbers follow the first `text_count` columns.
+pub(super) fn format_csv_rows(
+    labels: &[impl AsRef<str>],
+    text_count: usize,
+    rows: impl Iterator<Item = impl IntoIterator<Item = String>>,
+) -> String {
+    let labels = Vec::from_iter(labels.iter().map(|label| label.as_ref().replace('_', " ")));
+    let (texts, numbers) = labels.split_at(text_count);
+    let texts = texts.iter().map(|label| Column::Text(label));
+    let columns = Vec::from_iter(texts.chain(numbers.iter().map(|label| Column::Number(label))));
+    format_rows(&columns, rows.map(|row| Vec::from_iter(row.into_iter().map(Cell::from))))
 }
 
 fn series_text(series: u64) -> String {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use leasehold_display::{new_table, render_table, set_kind_name};
+use leasehold_display::set_kind_name;
 use leasehold_types::spreadsheet::{LINE_FEED, csv_line, text_cell};
 use leasehold_wire::v1;
 use serde::Serialize;
@@ -189,8 +189,7 @@ impl MonthlyUsageOutput {
         let headers =
             [&*month_header, "TENANT", "FEATURE", "SET KIND", "COUNTER", "COUNTED", "UNDECLARED"];
         let columns = headers.len() - usize::from(self.rows.iter().all(|row| row.undeclared == 0));
-        let mut table = new_table(&headers[..columns], &headers[5..columns]);
-        table.add_rows(self.rows.iter().map(|row| {
+        let rows = self.rows.iter().map(|row| {
             let month = row.month.as_deref().unwrap_or("unknown");
             let tenant = row.tenant.as_deref().unwrap_or(no_tenant);
             [
@@ -205,7 +204,9 @@ impl MonthlyUsageOutput {
             .map(str::to_owned)
             .into_iter()
             .take(columns)
-        }));
-        render_table(&table) + &usage_sets::section(&self.sets) + &warnings
+        });
+        super::usage::format_csv_rows(&headers[..columns], 5, rows)
+            + &usage_sets::section(&self.sets)
+            + &warnings
     }
 }

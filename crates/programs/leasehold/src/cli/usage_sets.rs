@@ -1,7 +1,7 @@
 //! The part of `leasehold usage months` that mirrors the second table of the vendor's statement: the billed work and
 //! the burst use of each license set.
 
-use leasehold_display::{new_table, render_table, set_kind_name};
+use leasehold_display::set_kind_name;
 use leasehold_types::spreadsheet::{LINE_FEED, csv_line, text_cell};
 use leasehold_wire::v1;
 use serde::Serialize;
@@ -46,11 +46,11 @@ pub(super) fn section(rows: &[SetUsageRow]) -> String {
     if rows.is_empty() {
         return String::new();
     }
-    let headers = COLUMNS.map(|header| header.to_uppercase().replace('_', " "));
-    let headers = headers.each_ref().map(String::as_str);
-    let mut table = new_table(&headers, &headers[4..]);
-    table.add_rows(rows.iter().map(|row| row.cells("unknown", str::to_owned)));
-    format!("\nwhat the vendor bills, by license set:\n\n{}", render_table(&table))
+    let rows = rows.iter().map(|row| row.cells("unknown", str::to_owned));
+    format!(
+        "\nwhat the vendor bills, by license set:\n\n{}",
+        super::usage::format_csv_rows(&COLUMNS, 4, rows)
+    )
 }
 
 impl SetUsageRow {

@@ -146,7 +146,7 @@ impl Listeners {
         http_state: HttpState,
         health: HealthServer<H>,
     ) {
-        let dashboard = self.dashboard_service(member, restored_process);
+        let dashboard = self.dashboard_service(member, restored_process, http_state.clone());
         let engines = self.engines.with_shedding(http_state.readiness.shedding.clone());
         stages.edge.spawn("http", |stop| {
             run_on_dedicated_pool("http", async move {
@@ -211,6 +211,7 @@ impl Listeners {
         &self,
         member: &Member,
         restored_process: Option<ProcessId>,
+        monitoring: HttpState,
     ) -> DashboardService {
         let transport = self.admin.transport().clone();
         let shared_sessions =
@@ -224,6 +225,7 @@ impl Listeners {
             sessions: SessionStore::new(member.context.node.0, shared_sessions.clone()),
             shared_sessions,
             settings: self.settings.clone(),
+            monitoring,
             certificates: self.certificates.clone(),
             context: member.context.clone(),
         }

@@ -9,8 +9,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use leasehold_cluster_tests::{
-    Cluster, ClusterSettings, enroll, http_get, leasehold_program, run_admin, run_cli,
-    run_offline_cli, vendor_key, wait_until,
+    Cluster, ClusterSettings, collect_support_bundle, enroll, http_get, leasehold_program,
+    run_admin, run_cli, run_offline_cli, vendor_key, wait_until,
 };
 use leasehold_consensus::Backup;
 use leasehold_local_cluster::license_node::LicenseNode;
@@ -122,8 +122,12 @@ impl Scene {
         scene.run_commands().await;
         scene.browse(dashboard).await;
         scene.call_each_rpc();
+        scene.collect_bundle(2);
+        scene.cluster.stop(1).await;
+        scene.cluster.wait_until_leaderless(2).await;
+        scene.collect_bundle(1);
+        scene.cluster.stop(2).await;
         for node in [1, 2] {
-            scene.cluster.stop(node).await;
             let log = scene.cluster.log_since(node, 0);
             scene.record("log", &log);
         }
@@ -284,6 +288,21 @@ impl Scene {
         }
     }
 
+    /// A viewer collects a support bundle on the machine of node 2.
+    fn collect_bundle(&mut self, answering_nodes: usize) {
+        let layout = self.cluster.layout(2);
+        let mut command = Command::new(leasehold_program());
+        command.args(["support-bundle", "--admin", &layout.ports.admin.to_string()]);
+        command.args(self.cluster.certificate_options("guest"));
+        let files = collect_support_bundle(&mut command, &layout.log_path());
+        for name in ["/metrics.prom", "/denials.json", "/audit.json", "/cloud-status.json"] {
+            let count = files.keys().filter(|path| path.ends_with(name)).count();
+            assert_eq!(count, answering_nodes, "{name}: {}", files["README.txt"]);
+        }
+        self.record("bundle's list of names", &files["README.txt"]);
+        files.values().for_each(|text| self.record("bundle", text));
+    }
+
     fn record(&mut self, output: &'static str, text: &str) {
         self.outputs.entry(output).or_default().push_str(text);
     }
@@ -320,6 +339,7 @@ impl Scene {
             (address, ["log", "audit", "metrics", "who", "denials", "/engines"]),
         ] {
             let found = self.outputs_with(text.as_bytes());
+            assert!(found.contains("bundle's list of names"), "{text} is only in {found:?}");
             assert!(found.is_superset(&outputs.into()), "{text} is only in {found:?}");
         }
     }

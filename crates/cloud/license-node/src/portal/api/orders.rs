@@ -72,6 +72,7 @@ pub(super) async fn preview(request: ApiRequest) -> Answer {
     let order = request.json::<OrderBody>()?.to_request()?;
     let OrderPreview { lines, losses, fingerprint, sets } =
         request.office.preview_order(request.required("installation")?, &order).await?;
+    let lines = Vec::from_iter(lines.iter().map(ToString::to_string));
     let sets = written_sets::to_json(&sets);
     Ok(ok(json!({ "lines": lines, "losses": losses, "fingerprint": fingerprint, "sets": sets })))
 }

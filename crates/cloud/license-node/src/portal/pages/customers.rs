@@ -27,8 +27,10 @@ pub(super) async fn search_page(visit: &Visit) -> anyhow::Result<Page> {
     let hits =
         search::find(&mut snapshot, visit.fields.text("q"), visit.offset("installations")).await?;
     let table = hits_table(visit, &hits).with_empty_text("No customer was found.");
-    let fields = customer_fields("", "", "")
-        .map(|StoredField { name, label, value, input }| visit.field(name, label, value, input));
+    let fields =
+        customer_fields("", "", "").map(|StoredField { name, label, hint, value, input }| {
+            visit.field(name, label, value, input).with_hint(hint)
+        });
     let form = visit.form(Sell, &[], fields.into(), "Add the customer");
     Ok(Page::new(
         "Customers",
@@ -108,11 +110,11 @@ fn customer_fields<'a>(
     contact: &'a str,
 ) -> [StoredField<'a>; 3] {
     [
-        ("name", "Customer's name", name, Input::Required),
-        ("external_id", "External id (optional)", external_id, Input::Optional),
-        ("contact", "Contact (whom to call if reports stop)", contact, Input::Lines),
+        ("name", "Customer's name", "", name, Input::Required),
+        ("external_id", "External id", "optional", external_id, Input::Optional),
+        ("contact", "Contact", "whom to call if reports stop", contact, Input::Lines),
     ]
-    .map(|(name, label, value, input)| StoredField { name, label, value, input })
+    .map(|(name, label, hint, value, input)| StoredField { name, label, hint, value, input })
 }
 
 /// Returns the name, the contact and the external id.

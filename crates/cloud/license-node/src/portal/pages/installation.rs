@@ -53,7 +53,13 @@ pub(super) async fn move_page(visit: &Visit) -> anyhow::Result<Page> {
         ("customer", "Customer's name", &installation.customer),
         ("name", "Installation's name", &installation.name),
     ]
-    .map(|(name, label, value)| StoredField { name, label, value, input: Input::Required });
+    .map(|(name, label, value)| StoredField {
+        name,
+        label,
+        hint: "",
+        value,
+        input: Input::Required,
+    });
     let note = "Closed statements stay as they are. All usage that is not billed yet goes to the new customer.";
     let mut blocks = vec![Block::Note(note.into())];
     blocks.extend(visit.edit_form(

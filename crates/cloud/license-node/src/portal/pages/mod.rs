@@ -43,7 +43,7 @@ use leasehold_types::names::ClientId;
 
 use self::cells::sentence;
 use self::statements::StatementLoader;
-use self::visit::{Answer, NONCE_FIELD, Visit, submission, without_hint};
+use self::visit::{Answer, NONCE_FIELD, Visit, submission};
 use super::Portal;
 use crate::service::rate_limiter::ClientRateLimiter;
 
@@ -200,8 +200,7 @@ fn show_rejection(visit: &Visit, mut page: Page, rejection: &Rejection) -> Answe
     let message = sentence(&rejection.message);
     let text = match page.mark_field(&rejection.field, &message) {
         Some(label) => {
-            let name = without_hint(&label);
-            format!("Check “{name}”. {}", message.lines().next().unwrap_or_default())
+            format!("Check “{label}”. {}", message.lines().next().unwrap_or_default())
         }
         None => message,
     };

@@ -9,7 +9,7 @@ use leasehold_office::contracts::issuer::OrderChange;
 use leasehold_office::contracts::sets_file::SetsFile;
 use leasehold_office::contracts::written_sets::AutonomySeconds;
 use leasehold_office::operations::orders::OrderRequest;
-use leasehold_office::rejection::{Rejection, RejectionKind};
+use leasehold_office::rejection::{Rejection, RejectionKind, TermConflict};
 use leasehold_office::store::sales::Installation;
 use leasehold_office::text::{join, quoted};
 use leasehold_pages::{FormField, Input};
@@ -143,13 +143,9 @@ impl OrderKind {
             }
             Self::Units => {
                 for FeatureLine { feature, units } in &current()?.features {
-                    let label = format!("{feature} (has {units})");
-                    fields.push(visit.field(
-                        &format!("{UNITS_PREFIX}{feature}"),
-                        &label,
-                        "",
-                        Input::Optional,
-                    ));
+                    let name = format!("{UNITS_PREFIX}{feature}");
+                    let field = visit.field(&name, &feature.to_string(), "", Input::Optional);
+                    fields.push(field.with_hint(&format!("has {units}")));
                 }
             }
             Self::Renew => fields.extend(end_fields(visit, Some(last()?))),
@@ -214,25 +210,25 @@ pub(super) fn locate_rejection(mut error: anyhow::Error, request: &OrderRequest)
     let Some(rejection) = error.downcast_mut::<Rejection>() else { return error };
     let [replace, next_term, remove] = [OrderKind::Replace, OrderKind::NextTerm, OrderKind::Remove]
         .map(|kind| kind.name_and_label().1);
-    let names_term = rejection.message.contains("term of");
-    let advice = match rejection.field.as_str() {
-        "units" if names_term => format!(
-            "To change one term or to drop a feature, use “{replace}” for the current term, or \
-             “{next_term}” for a later one. To drop the whole set, use “{remove}”"
-        ),
-        "renew" if names_term => {
-            format!("Type a later day. To shorten the current term, use “{replace}”")
-        }
-        _ => String::new(),
-    };
-    if !advice.is_empty() {
+    let conflict = rejection.term_conflict.clone();
+    if let Some(conflict) = &conflict {
+        let advice = match conflict {
+            TermConflict::Units(_) => format!(
+                "To change one term or to drop a feature, use “{replace}” for the current term, or \
+                 “{next_term}” for a later one. To drop the whole set, use “{remove}”"
+            ),
+            TermConflict::EndBeforeStart => {
+                format!("Type a later day. To shorten the current term, use “{replace}”")
+            }
+        };
         rejection.message = format!("{}. {advice}", rejection.message);
     }
-    let is_named = |feature| rejection.message.contains(&format!(" {feature} "));
-    let changed = request.changes.iter().find_map(|change| {
-        let OrderChange::Units { feature, .. } = change else { return None };
-        (request.changes.len() == 1 || is_named(feature)).then_some(feature)
-    });
+    let changed = match (&conflict, &request.changes[..]) {
+        (Some(TermConflict::Units(feature)), _) | (_, [OrderChange::Units { feature, .. }]) => {
+            Some(feature)
+        }
+        _ => None,
+    };
     match changed {
         Some(feature) => rename_field(error, "units", &format!("{UNITS_PREFIX}{feature}")),
         None => rename_field(error, "renew", "contract_end"),
@@ -277,12 +273,8 @@ fn set_fields(
     let [contract_end, maintenance_until] = ends;
     [
         field("kind", "Kind", |set| set.kind.to_string(), kinds),
-        field(
-            "features",
-            "Features and units (one on each line, such as: asr.tier1 200)",
-            features,
-            Input::Lines,
-        ),
+        field("features", "Features and units", features, Input::Lines)
+            .with_hint("one on each line, such as: asr.tier1 200"),
         visit.field("starts", "First day", starts, Input::Date),
         contract_end,
         maintenance_until,
@@ -292,13 +284,14 @@ fn set_fields(
             |set| join(&set.covers),
             Input::Optional,
         ),
-        field("home", "Home site (optional)", |set| join(&set.home), Input::Optional),
+        field("home", "Home site", |set| join(&set.home), Input::Optional).with_hint("optional"),
         field(
             "autonomy_s",
-            "Autonomy in seconds, or unlimited (optional)",
+            "Autonomy in seconds, or unlimited",
             |set| join(set.autonomy_s.map(AutonomySeconds)),
             Input::Optional,
-        ),
+        )
+        .with_hint("optional"),
     ]
 }
 

@@ -6,7 +6,9 @@
 use std::collections::BTreeSet;
 
 use leasehold_office::access::Permission::Sell;
-use leasehold_office::operations::orders::{Delivery, OrderConditions, OrderPreview, PlacedOrder};
+use leasehold_office::operations::orders::{
+    Delivery, OrderConditions, OrderPreview, PlacedOrder, PreviewLine,
+};
 use leasehold_office::store::codes::DEFAULT_VALID_DAYS;
 use leasehold_office::store::sales::{self, Installation};
 use leasehold_pages::Column::Text;
@@ -64,7 +66,9 @@ pub(super) async fn submit(visit: &Visit) -> anyhow::Result<Answer> {
         let preview = office.preview_order(installation.id, &request).await;
         preview.and_then(|mut preview| {
             if kind == OrderKind::File {
-                preview.lines.extend(sets_file(visit)?.warnings);
+                preview
+                    .lines
+                    .extend(sets_file(visit)?.warnings.into_iter().map(PreviewLine::Warning));
             }
             preview_page(visit, &installation, &preview)
         })
@@ -109,16 +113,14 @@ fn preview_page(
     installation: &Installation,
     preview: &OrderPreview,
 ) -> anyhow::Result<Page> {
-    // The first line names the installation, as the page's title does. Changes are indented.
-    let effects = preview.lines.iter().skip(1).map(|line| {
-        let tone = if preview.losses.iter().any(|loss| loss.trim() == line.trim())
-            || !line.starts_with(' ')
-        {
-            Tone::Warn
-        } else {
-            Tone::Plain
+    let effects = preview.lines.iter().filter_map(|line| {
+        let (tone, text) = match line {
+            // The page's title names the installation.
+            PreviewLine::Heading(_) => return None,
+            PreviewLine::Change(text) => (Tone::Plain, text),
+            PreviewLine::Loss(text) | PreviewLine::Warning(text) => (Tone::Warn, text),
         };
-        ConcernView::new(tone, sentence(line), "")
+        Some(ConcernView::new(tone, sentence(text), ""))
     });
     let typed = visit.fields.fields_except(&["token", "accept_losses"]);
     let form = |step: (&str, &str), fields, submit: &str| {

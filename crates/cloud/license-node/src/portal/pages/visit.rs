@@ -35,6 +35,7 @@ pub(super) struct Visit {
 pub(super) struct StoredField<'a> {
     pub(super) name: &'a str,
     pub(super) label: &'a str,
+    pub(super) hint: &'a str,
     pub(super) value: &'a str,
     pub(super) input: Input,
 }
@@ -139,7 +140,7 @@ impl Visit {
         let mut blocks = Vec::new();
         let mut fields = Vec::new();
         let mut shown_values = Vec::new();
-        for StoredField { name, label, value, input } in stored {
+        for StoredField { name, label, hint, value, input } in stored {
             let shown_name = format!("{SHOWN_PREFIX}{name}");
             let shown = self.fields.text(&shown_name);
             let was_sent = self.fields.has(&shown_name);
@@ -151,15 +152,16 @@ impl Visit {
                 } else {
                     format!("set to “{value}”")
                 };
-                let text = format!("Meanwhile, “{}” was {change}.", without_hint(label));
+                let text = format!("Meanwhile, “{label}” was {change}.");
                 blocks.push(Block::notice(Tone::Warn, text));
             }
             let is_untouched = was_sent && shown.lines().eq(self.fields.text(name).lines());
-            fields.push(if is_untouched {
+            let field = if is_untouched {
                 FormField::new(name, label, value, input)
             } else {
                 self.field(name, label, value, input)
-            });
+            };
+            fields.push(field.with_hint(hint));
             shown_values.push((shown_name, value));
         }
         let mut hidden = vec![("id", self.fields.text("id")), ("fingerprint", fingerprint)];
@@ -183,11 +185,6 @@ impl Visit {
 pub(super) fn submission(fields: &PageQuery) -> anyhow::Result<Submission> {
     let content = (&fields.path, fields.fields_except(&[]));
     Submission::new(fields.text(NONCE_FIELD), fields.text("fingerprint"), &content)
-}
-
-/// A label may end with a hint in parentheses.
-pub(super) fn without_hint(label: &str) -> &str {
-    label.split(" (").next().unwrap_or_default()
 }
 
 pub(super) fn invalid(field: &str, message: impl Display) -> Rejection {

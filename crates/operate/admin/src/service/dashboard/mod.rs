@@ -51,6 +51,7 @@ pub struct DashboardService {
     /// The node's configuration, as lines for display.
     pub settings: Vec<String>,
     pub certificates: Certificates,
+    pub monitoring: crate::http::HttpState,
     pub context: NodeContext,
 }
 
@@ -135,6 +136,15 @@ impl Dashboard for DashboardService {
         Ok(Response::new(v1::ListSessionsResponse { sessions: self.list().collect() }))
     }
 
+    async fn show_metrics(
+        &self,
+        _request: Request<v1::ShowMetricsRequest>,
+    ) -> Result<Response<v1::ShowMetricsResponse>, Status> {
+        let (_, readiness) = self.monitoring.readiness.report(true);
+        let metrics = self.monitoring.telemetry.render().await;
+        Ok(Response::new(v1::ShowMetricsResponse { metrics, readiness }))
+    }
+
     async fn show_settings(
         &self,
         _request: Request<v1::ShowSettingsRequest>,
@@ -150,6 +160,7 @@ impl Dashboard for DashboardService {
         });
         Ok(Response::new(v1::ShowSettingsResponse {
             settings: self.settings.clone(),
+            time_zone: self.context.calendar.time_zone_name().to_owned(),
             certificates: certificates.collect(),
             cluster_unix_ms: Some(cluster_time_ms(&self.context)),
             sessions: self.list().filter(|entry| !entry.is_unused_link).collect(),

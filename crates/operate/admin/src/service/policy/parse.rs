@@ -9,7 +9,7 @@ use std::fmt::Display;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-use leasehold_display::parse_duration_ms;
+use leasehold_display::{DurationError, parse_duration_ms};
 use leasehold_ledger::id::{InvalidId, ShortText};
 use leasehold_ledger::policy::{ANY_CLIENT, Policy, PolicyError, TenantRules};
 use leasehold_ledger::units::Units;
@@ -250,8 +250,12 @@ fn read_number(value: &Value<'_>) -> Result<u64, Mistake> {
 }
 
 fn read_seconds(value: &Value<'_>) -> Result<u32, Mistake> {
-    let ms =
-        value.get_ref().as_str().and_then(|text| parse_duration_ms(&text.trim().to_lowercase()));
+    let ms = match value.get_ref().as_str().map(parse_duration_ms) {
+        Some(Err(error @ DurationError::AmbiguousUnit)) => {
+            return Err(Mistake::at(value, error.to_string()));
+        }
+        parsed => parsed.and_then(Result::ok),
+    };
     let seconds = ms.filter(|ms| ms.is_multiple_of(1_000)).map(|ms| ms / 1_000);
     seconds.and_then(|seconds| u32::try_from(seconds).ok()).ok_or_else(|| {
         let cause = "`max_duration` needs a time with its unit, in quotes and in whole seconds, \

@@ -57,6 +57,7 @@ fn a_mistake_is_refused_with_its_line_and_cause() {
         ("max_duration = 4h", 2, "max_duration = \"4h\""),
         ("max_duration = 3600", 2, "with its unit"),
         ("max_duration = '500ms'", 2, "whole seconds"),
+        ("max_duration = '6M'", 2, "minutes or months"),
         ("max_duration = '0s'", 2, "is 0"),
     ] {
         let text = format!("[tenants.a]\n{rules}\n");

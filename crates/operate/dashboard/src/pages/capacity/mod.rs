@@ -78,8 +78,11 @@ fn questions(context: &PageContext) -> Block {
     ])
 }
 
-/// Returns the file's name and text. It has a line for each feature and day.
+/// Returns the file's name and text. That of a month has a line for each feature and day.
 pub(crate) async fn csv(context: &PageContext) -> Result<(String, String), Status> {
+    if context.query.text("show") == "surplus" {
+        return surplus::csv(context).await;
+    }
     let zone = &context.overview.time_zone;
     let month = Month::from_key(context.query.text("month"), zone)?;
     let history = fetch_days(context, month, &[]).await?;

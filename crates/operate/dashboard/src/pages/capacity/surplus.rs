@@ -2,30 +2,21 @@
 //! `leasehold capacity` shows the same response.
 
 use leasehold_display::{
-    BACKUP_PEAK_NOTE, FORGOTTEN_ACTIVATIONS_NOTE, describe_capacity_coverage, format_bought_then,
-    format_count, format_share, spare_units, to_sentence,
+    BACKUP_PEAK_NOTE, CAPACITY_COLUMNS, FORGOTTEN_ACTIVATIONS_NOTE, backup_capacity_table,
+    capacity_cells, capacity_csv, describe_capacity_coverage, to_sentence,
 };
-use leasehold_pages::Column::{self, MinorNumber, Number, Text};
-use leasehold_pages::{Block, Cell, Form, Page, Section, Table, Tone, build_url};
+use leasehold_pages::Column::Text;
+use leasehold_pages::{Block, Button, Cell, Form, Page, Section, Table, Tone, build_url};
+use leasehold_types::spreadsheet::Terminator;
 use leasehold_wire::v1;
 use tonic::Status;
 
 use super::questions;
 use crate::pages::history::{Period, features_of_period};
 use crate::pages::{PageContext, time_range};
-use crate::view::chart::format_in;
 use crate::view::result_section;
 
 const HEADING: &str = "Units bought and used";
-/// The columns after the feature's name.
-const COLUMNS: [Column<'_>; 6] = [
-    MinorNumber("Bought then"),
-    Number("Bought today"),
-    Number("Peak"),
-    Number("Usual peak"),
-    Number("Spare"),
-    MinorNumber("Covered"),
-];
 const METHOD: [&str; 2] = [
     "The usual peak leaves out the busiest 1 % of the hours. With only so many units, callers would \
      have waited or been denied in those hours. An hour counts if the feature was bought or used in \
@@ -59,6 +50,25 @@ pub(super) async fn page(context: &PageContext) -> Page {
     Page::new("Capacity", sections)
 }
 
+/// Returns the file's name and text. Unlike a page of the table, it has all features.
+pub(super) async fn csv(context: &PageContext) -> Result<(String, String), Status> {
+    let zone = &context.overview.time_zone;
+    let period = time_range::parse_period(&context.query, zone)?;
+    let feature = Some(context.query.text("feature").to_owned()).filter(|name| !name.is_empty());
+    let capacity = fetch(context, period, Vec::from_iter(feature)).await?;
+    Ok(("leasehold-capacity.csv".to_owned(), capacity_csv(&capacity, zone, Terminator::CRLF)))
+}
+
+async fn fetch(
+    context: &PageContext,
+    period: Period,
+    features: Vec<String>,
+) -> Result<v1::ShowCapacityResponse, Status> {
+    let v1::ShowHistoryRequest { from, until, last_s, .. } = period.request(&[]);
+    let request = v1::ShowCapacityRequest { features, from, until, last_s };
+    Ok(context.api.history().show_capacity(request).await?.into_inner())
+}
+
 async fn result_sections(context: &PageContext, period: Period) -> Result<Vec<Section>, Status> {
     let query = &context.query;
     let names = match query.text("feature") {
@@ -78,17 +88,23 @@ async fn result_sections(context: &PageContext, period: Period) -> Result<Vec<Se
     if features.is_empty() {
         return Ok(vec![Section::new(HEADING, [Block::Table(table)])]);
     }
-    let v1::ShowHistoryRequest { from, until, last_s, .. } = period.request(&[]);
-    let request = v1::ShowCapacityRequest { features, from, until, last_s };
-    let capacity = context.api.history().show_capacity(request).await?.into_inner();
-    for (column, header) in COLUMNS.into_iter().enumerate() {
+    let capacity = fetch(context, period, features).await?;
+    let zone = &context.overview.time_zone;
+    for (column, header) in CAPACITY_COLUMNS.into_iter().enumerate() {
         table.add_column(header, |cells| {
             let row = capacity.features.iter().find(|row| row.feature == cells[0].text);
-            row.map(|row| feature_cells(context, &capacity, row)[column].clone()).into()
+            row.map(|row| capacity_cells(&capacity, row, zone)[column].clone()).into()
         });
     }
     let command = format!("{}{}", context.command("capacity", &["feature"]), period.flags());
-    let blocks = [coverage_block(&capacity), Block::Table(table), Block::command(command)];
+    let fields = [("show", "surplus"), ("feature", query.text("feature")), range, from, until];
+    let download = Button::link("Download CSV", build_url("/capacity.csv", &fields)).primary();
+    let blocks = [
+        coverage_block(&capacity),
+        Block::Table(table),
+        Block::Buttons(vec![download]),
+        Block::command(command),
+    ];
     let mut sections = vec![Section::new(HEADING, blocks)];
     if !capacity.backups.is_empty() {
         sections
@@ -108,50 +124,8 @@ fn coverage_block(capacity: &v1::ShowCapacityResponse) -> Block {
     }
 }
 
-fn feature_cells(
-    context: &PageContext,
-    capacity: &v1::ShowCapacityResponse,
-    row: &v1::FeatureCapacity,
-) -> [Cell; COLUMNS.len()] {
-    let mut peak = Cell::from(row.peak);
-    if row.peak > Some(0) {
-        peak = peak.with_detail(format_in(&context.overview.time_zone, row.peak_unix_s, "%b %-d"));
-    }
-    let mut spare = Cell::from(spare_units(row));
-    if row.short_callers > 0 {
-        let short = format!("{} short", format_count(row.short_callers, "caller"));
-        spare = spare.with_tone(Tone::Bad).with_detail(short);
-    }
-    let duration_s = capacity.until_unix_s.abs_diff(capacity.from_unix_s);
-    [
-        format_bought_then(row).into(),
-        row.bought_today.into(),
-        peak,
-        row.usual_peak.into(),
-        spare,
-        Cell::from(format_share(row.known_s, duration_s))
-            .with_detail(format_count(row.hours, "hour")),
-    ]
-}
-
 fn backup_blocks(context: &PageContext, capacity: &v1::ShowCapacityResponse) -> Vec<Block> {
-    let rows = capacity.backups.iter().map(|row| {
-        [
-            Cell::from(&row.set).with_link("/sets"),
-            (&row.feature).into(),
-            row.bought_today.into(),
-            row.peak.into(),
-            row.activations.into(),
-        ]
-    });
-    let headers = [
-        Text("Set"),
-        Text("Feature"),
-        Number("Bought today"),
-        Number("Largest use"),
-        MinorNumber("Activations"),
-    ];
-    let table = Table::new("backups", &headers, rows).apply_query(&context.query);
+    let table = backup_capacity_table(capacity).apply_query(&context.query);
     let mut blocks = vec![Block::Table(table), Block::Note(to_sentence(BACKUP_PEAK_NOTE))];
     if capacity.may_lack_activations {
         blocks.push(Block::notice(Tone::Warn, to_sentence(FORGOTTEN_ACTIVATIONS_NOTE)));

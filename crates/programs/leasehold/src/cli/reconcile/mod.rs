@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::Args;
-use leasehold_display::{format_count, new_table, render_table};
+use leasehold_display::{Cell, Column, format_count, format_rows};
 use leasehold_wire::v1;
 use serde::Serialize;
 
@@ -54,36 +54,22 @@ pub(super) async fn run(options: ReconcileOptions, output: Output) -> Result<(),
 impl ReconcileOutput {
     fn text(&self) -> String {
         let has_sets = self.lines.iter().any(|line| line.set.is_some());
-        let headers = ["MONTH", "PERIOD", "FEATURE", "KIND", "SET", "RESULT"];
-        let is_shown = |(index, _): &(usize, _)| has_sets || headers[*index] != "SET";
-        let shown = |cells: [&str; 6]| {
-            Vec::from_iter(
-                cells
-                    .map(str::to_owned)
-                    .into_iter()
-                    .enumerate()
-                    .filter(is_shown)
-                    .map(|(_, cell)| cell),
-            )
-        };
-        let shown_headers = shown(headers);
-        let mut table = new_table(&Vec::from_iter(shown_headers.iter().map(String::as_str)), &[]);
-        for ComparedLine { month, period, feature, kind, set, text, .. } in &self.lines {
-            table.add_row(shown([
-                month,
-                period,
-                feature,
-                kind,
-                set.as_deref().unwrap_or("-"),
-                text,
-            ]));
-        }
+        let labels =
+            ["Month", "Period", "Feature", "Kind"].into_iter().chain(has_sets.then_some("Set"));
+        let columns = Vec::from_iter(labels.chain(["Result"]).map(Column::Text));
+        let rows = self.lines.iter().map(
+            |ComparedLine { month, period, feature, kind, set, text, .. }| {
+                let first: [&str; 4] = [month, period, feature, kind];
+                let set = has_sets.then(|| set.as_deref().unwrap_or("-"));
+                Vec::from_iter(first.into_iter().chain(set).chain([text.as_str()]).map(Cell::from))
+            },
+        );
         let late = self.lines.iter().filter(|line| line.result == Outcome::Late).count();
         let verdict = match (self.differences, late) {
             (0, 0) => "Each line matches.".to_owned(),
             (0, _) => "Each line matches, or is explained by a late report.".to_owned(),
             (count, _) => format!("Ask the vendor about {}.", format_count(count as u64, "line")),
         };
-        format!("{}\n{verdict}\n", render_table(&table))
+        format!("{}\n{verdict}\n", format_rows(&columns, rows))
     }
 }

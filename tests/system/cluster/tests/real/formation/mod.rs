@@ -10,4 +10,5 @@ mod founding;
 mod load;
 mod replacement;
 mod soak;
+mod support_bundle;
 mod wrong_commands;
