@@ -489,7 +489,7 @@ mod tests {
             HistoryOutput::from(v1::ShowHistoryResponse { outages: Vec::new(), rows, time_zone });
         let text = history.text();
         let labels: Vec<_> = text.lines().filter_map(|line| line.split("  ").next()).collect();
-        let expected = ["FROM (Europe/Berlin)", "2026-10-25 02:00+02:00", "2026-10-25 02:00+01:00"];
+        let expected = ["FROM (EUROPE/BERLIN)", "2026-10-25 02:00+02:00", "2026-10-25 02:00+01:00"];
         assert_eq!(labels, expected);
         assert_eq!(history.csv(false).matches("\n2026-10-25 02:00,").count(), 2);
     }

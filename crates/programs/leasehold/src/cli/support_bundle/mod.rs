@@ -23,6 +23,7 @@ use self::contents::Contents;
 use super::admin::AdminOptions;
 use super::files::home_path_parser;
 use super::members::node_name;
+use super::print::Code;
 use super::{Failure, Output, status};
 
 /// Each file in a node's folder, and the command that prints it. Each node is asked for all of them,
@@ -194,15 +195,24 @@ async fn capture(mut command: Command) -> (String, Vec<String>) {
         Ok(Err(error)) => return (String::new(), vec![format!("it can't be run: {error}")]),
         Err(_) => return (String::new(), vec!["it took too long".to_owned()]),
     };
-    let message = |line: &str| {
-        let json = serde_json::from_str::<serde_json::Value>(line).unwrap_or_default();
-        json["message"].as_str().unwrap_or(line).to_owned()
-    };
-    let mut messages = Vec::from_iter(String::from_utf8_lossy(&output.stderr).lines().map(message));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let mut messages = Vec::from_iter(stderr.lines().filter_map(describe_gap));
     if messages.is_empty() && output.stdout.is_empty() && !output.status.success() {
         messages.push(format!("it ended with {}", output.status));
     }
     (String::from_utf8_lossy(&output.stdout).into_owned(), messages)
+}
+
+/// What a line of standard error says is missing. Commands with `--output json` give it a code.
+fn describe_gap(line: &str) -> Option<String> {
+    let json = serde_json::from_str::<serde_json::Value>(line).unwrap_or_default();
+    let has_code = |code: Code| json["code"] == serde_json::json!(code);
+    if has_code(Code::NoLeader) {
+        // The commands' own texts differ by the second, so each would get its own entry.
+        return Some("the node has no leader, so what it shows may be stale".to_owned());
+    }
+    let message = json["message"].as_str().unwrap_or(line);
+    (!has_code(Code::CertificateExpires)).then(|| message.to_owned())
 }
 
 fn add_settings_and_metrics(folder: &str, node: &Node, contents: &mut Contents) {
