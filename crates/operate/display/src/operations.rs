@@ -100,6 +100,7 @@ pub const READ_METHODS: &[&str] = &[
     "ShowLeader",
     "ShowLevel",
     "ShowPolicy",
+    "ShowMetrics",
     "ShowSettings",
     "ShowTenantHistory",
     "ShowTimings",

@@ -12,8 +12,7 @@ pub fn preview_tables(preview: &v1::Preview) -> impl Iterator<Item = Table> {
         [(&row.site).into(), (&row.feature).into(), row.before.into(), after]
     });
     let differences = preview.differences.iter().map(|row| {
-        [&row.subject, &row.property, &row.before, &row.after]
-            .map(|text| Cell::from(Some(text).filter(|text| !text.is_empty())))
+        [&row.subject, &row.property, &row.before, &row.after].map(|text| crate::or_dash(text))
     });
     let units = [Text("Site"), Text("Feature"), Number("Units now"), Number("Afterwards")];
     let tables = [

@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use leasehold_display::format_some;
+use leasehold_display::format_list;
 use leasehold_wire::v1;
 
 use crate::{Grade, Verdict};
@@ -31,20 +31,20 @@ impl fmt::Display for Harm {
                 write!(f, "no majority would be left, and no caller would get a license")
             }
             Self::FeaturesLost(features) => {
-                write!(f, "no node could grant {}", format_some(features))
+                write!(f, "no node could grant {}", format_list(features))
             }
             Self::SitesWithout { features, sites } => {
-                let [features, sites] = [features, sites].map(format_some);
+                let [features, sites] = [features, sites].map(format_list);
                 write!(f, "there would be no units of {features} at {sites}")
             }
             Self::UnitsLacking(units) if units.iter().all(|(_, units)| *units == 0) => {
-                let features = format_some(units.iter().map(|(feature, _)| feature));
+                let features = format_list(units.iter().map(|(feature, _)| feature));
                 write!(f, "no unit of {features} would be free")
             }
             Self::UnitsLacking(units) => {
                 let lacking = units.iter().filter(|(_, units)| *units > 0);
                 let lacking = lacking.map(|(feature, units)| format!("{units} of {feature}"));
-                write!(f, "callers would lack {}", format_some(lacking))
+                write!(f, "callers would lack {}", format_list(lacking))
             }
             Self::TooFewConnections => {
                 write!(f, "the other nodes have too few free connections for its engines")
@@ -65,7 +65,7 @@ pub fn stop_verdict(
     let obstacle = obstacle.or_else(|| (!response.complete).then(|| unchecked.to_owned()));
     let (grade, sentence) = match (obstacle, lacking(response, |loss| loss.uncovered)) {
         (Some(obstacle), _) => {
-            let names = format_some(response.stopping_nodes.iter().copied().map(node_name));
+            let names = format_list(response.stopping_nodes.iter().copied().map(node_name));
             let others = match response.stopping_nodes.len() {
                 0 => String::new(),
                 1 => format!(" Node {names} is being stopped already."),

@@ -2,7 +2,7 @@
 
 use leasehold_display::{
     SiteState, describe_isolated_service, describe_lockout, describe_present_outage,
-    describe_recent_callers, format_count, format_list, format_some, is_site_fenced, to_sentence,
+    describe_recent_callers, format_count, format_list, is_site_fenced, to_sentence,
 };
 use leasehold_wire::v1::{self, CallerCondition, LeaseState};
 
@@ -129,7 +129,7 @@ impl ClusterOverview {
                 sites => Some(format!("{name} at {sites}")),
             }
         });
-        match format_some(unavailable_features).as_str() {
+        match format_list(unavailable_features).as_str() {
             "" if granting_site_count == sites.len() => (Grade::Good, at_sites),
             "" => (Grade::Warn, at_sites),
             features => (Grade::Bad, format!("{at_sites}, except for {features}")),

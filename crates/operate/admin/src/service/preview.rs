@@ -8,7 +8,7 @@ use leasehold_analysis::loss::VoterHealth;
 use leasehold_analysis::preview::{
     self, CapacityChange, Supply, capacities, granting_sites, is_in_force,
 };
-use leasehold_display::{format_duration, format_some};
+use leasehold_display::{format_duration, format_list};
 use leasehold_grantor::features_sent_elsewhere;
 use leasehold_health::Harm;
 use leasehold_ledger::command::Command;
@@ -183,9 +183,9 @@ fn describe_harmless(
     is_use_known: bool,
 ) -> Vec<String> {
     let features = |has: fn(&Supply) -> bool| {
-        format_some(supplies.iter().filter(|(_, supply)| has(supply)).map(|(feature, _)| feature))
+        format_list(supplies.iter().filter(|(_, supply)| has(supply)).map(|(feature, _)| feature))
     };
-    let closed = format_some(names(changes.iter().filter(|it| it.after == 0).map(|it| &it.site)));
+    let closed = format_list(names(changes.iter().filter(|it| it.after == 0).map(|it| &it.site)));
     let mut sentences = Vec::new();
     if !closed.is_empty() {
         sentences.push(format!("Afterwards nothing is granted at {closed}."));
@@ -194,8 +194,8 @@ fn describe_harmless(
         [] => features(|supply| supply.after < supply.before),
         _ => format!(
             "{} at {}",
-            format_some(names(reduced.iter().map(|change| &change.feature))),
-            format_some(names(reduced.iter().map(|change| &change.site)))
+            format_list(names(reduced.iter().map(|change| &change.feature))),
+            format_list(names(reduced.iter().map(|change| &change.site)))
         ),
     };
     sentences.push(match fewer.as_str() {
@@ -220,7 +220,7 @@ pub(super) fn describe_suspended_drains(sites: BTreeSet<&SiteName>) -> Option<St
     (!sites.is_empty()).then(|| {
         format!(
             "The drain of {} would be suspended, because no other site is left.",
-            format_some(sites)
+            format_list(sites)
         )
     })
 }

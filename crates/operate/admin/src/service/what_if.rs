@@ -14,7 +14,7 @@ use leasehold_analysis::full_use;
 use leasehold_analysis::loss::{
     self, DisplacedConnections, FailureDomain, LossImpact, LossScenario, VoterHealth,
 };
-use leasehold_display::{format_duration, format_list, format_some};
+use leasehold_display::{format_duration, format_list};
 use leasehold_ledger::id::{FeatureId, NodeId};
 use leasehold_ledger::time::Timings;
 use leasehold_ledger::{Ledger, SetRecord, UNLIMITED_AUTONOMY_MS};
@@ -54,7 +54,7 @@ pub(crate) fn what_if(
         if !lost_features.is_empty() {
             warnings.push(format!(
                 "Without {name}, no node can grant {}.",
-                format_some(&lost_features)
+                format_list(&lost_features)
             ));
         }
         if departure == v1::Departure::Unspecified {
@@ -170,7 +170,7 @@ fn stranded_warning(impacts: &BTreeMap<FeatureId, LossImpact>) -> Option<String>
     (!units.is_empty()).then(|| {
         format!(
             "Calls at the other nodes lose their units without an autonomy, too: {}.",
-            format_some(units)
+            format_list(units)
         )
     })
 }
@@ -216,7 +216,7 @@ fn small_backup_warning(scenario: LossScenario<'_>) -> Option<String> {
         let units = lacking.iter().map(|(feature, units)| format!("{units} of {feature}"));
         format!(
             "The backup sets are not large enough: at full use, callers would lack {}.{}",
-            format_some(units),
+            format_list(units),
             if scenario.keeps_quorum {
                 ""
             } else {

@@ -27,7 +27,7 @@ mod what_if;
 use std::sync::Arc;
 
 pub(crate) use capacity::csv as capacity_csv;
-use leasehold_display::{Operation, format_list, quote_for_shell};
+use leasehold_display::{Operation, format_list, or_dash, quote_for_shell};
 use leasehold_health::ClusterOverview;
 use leasehold_pages::{
     Block, Button, Cell, Form, FormField, Icon, Input, MenuGroup, Page, PageQuery, Tone, build_url,
@@ -225,11 +225,6 @@ pub(crate) fn node_url(id: u64) -> String {
 
 fn feature_cell(name: &str) -> Cell {
     Cell::from(name).with_link(feature_url(name))
-}
-
-/// A text, or a dash if it is empty.
-pub(crate) fn or_dash(text: &str) -> Cell {
-    Some(text).filter(|text| !text.is_empty()).into()
 }
 
 /// The feature is each command's argument. Empty fields are left out.

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use leasehold_display::{
     SILENT_ENGINES_ADVICE, describe_caller_window, describe_harmed_calls,
     describe_isolation_limits, describe_lockout, describe_outage, describe_present_outage,
-    describe_recent_callers, format_count, format_rough_duration, format_some, harmed_calls_advice,
+    describe_recent_callers, format_count, format_list, format_rough_duration, harmed_calls_advice,
     harmed_calls_cause, harmed_calls_reason, to_sentence,
 };
 use leasehold_wire::v1::{self, CallerCondition, DenialCause, LeaseState};
@@ -132,7 +132,7 @@ fn merge_shared_causes(groups: &[v1::HarmedCalls]) -> Vec<v1::HarmedCalls> {
         if key(first).is_some() {
             let same = || groups.iter().filter(|group| key(group) == key(first));
             let features = same().map(|group| &group.feature).filter(|feature| !feature.is_empty());
-            merged.feature = format_some(BTreeSet::from_iter(features));
+            merged.feature = format_list(BTreeSet::from_iter(features));
             merged.count = same().map(|group| group.count).sum();
             merged.last_unix_s = same().map(|group| group.last_unix_s).fold(0, i64::max);
             if same().any(|group| group.client != first.client) {

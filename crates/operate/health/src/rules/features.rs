@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use leasehold_display::{cause_advice, format_list, format_some};
+use leasehold_display::{cause_advice, format_list};
 use leasehold_wire::v1::{self, DenialCause};
 
 use super::callers::failure_subject;
@@ -51,7 +51,7 @@ fn frozen_problem(features: &[(&String, &FeatureAvailability)]) -> Option<Proble
     let frozen = named.clone().map(|(_, feature)| feature.frozen).reduce(u64::saturating_add)?;
     let what = format!(
         "{how_many} of {} is free. Units that are frozen, because a node has failed or stopped: {frozen}.",
-        format_some(named.map(|(name, _)| name))
+        format_list(named.map(|(name, _)| name))
     );
     Some(Problem::graded(kind, grade, what, cause_advice(DenialCause::Frozen)))
 }
@@ -63,7 +63,7 @@ fn ended_problem(overview: &ClusterOverview) -> Option<Problem> {
             [] => None,
             sites => Some(format!("{name} at {}", format_list(sites))),
         });
-    let features = Some(format_some(ended)).filter(|features| !features.is_empty())?;
+    let features = Some(format_list(ended)).filter(|features| !features.is_empty())?;
     let what = format!("Nobody gets {features}: the contract has ended.");
     let problem = Problem::graded(
         Kind::FeatureEnded,

@@ -11,7 +11,7 @@ use std::process::Command;
 
 use anyhow::Context;
 use clap::Args;
-use leasehold_display::format_some;
+use leasehold_display::format_list;
 use leasehold_host::LogQueue;
 use leasehold_server::config::{NodeConfig, Setting};
 use leasehold_server::{
@@ -260,5 +260,5 @@ fn pending_settings(file: &Path, in_force: &[Setting]) -> Option<String> {
     let dropped = in_force.iter().filter(|setting| !written.contains(setting));
     let keys = added.chain(dropped).map(|setting| format!("{}.{}", setting.section, setting.key));
     let keys: BTreeSet<String> = keys.filter(|key| key != "cluster.members").collect();
-    (!keys.is_empty()).then(|| format!("restart it to use {}", format_some(keys)))
+    (!keys.is_empty()).then(|| format!("restart it to use {}", format_list(keys)))
 }

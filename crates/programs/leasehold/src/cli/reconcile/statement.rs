@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use jiff::civil::Date;
-use leasehold_display::format_some;
+use leasehold_display::format_list;
 use leasehold_types::file_text;
 use serde::Deserialize;
 
@@ -103,7 +103,7 @@ impl Statement {
         ensure!(
             clusters.is_empty() || clusters.contains(cluster),
             "this statement is for another cluster: it has {}, and this cluster is {cluster}",
-            format_some(clusters)
+            format_list(clusters)
         );
         let mut statement = Self { month, is_by_set, ..Self::default() };
         for line in lines.iter().filter(|line| line.cluster == cluster) {
