@@ -181,7 +181,7 @@ def test_a_certificate_expires_soon_and_is_replaced(one_node, sign_in):
 
     person = sign_in(node, "viewer")
     replace_certificate(5)
-    person.sees(f"expires on {in_days(5)}: renew it")
+    person.sees(f"expires on {in_days(5)}.")
     person.follow("Certificates")
     person.sees("expires soon", within="#certificates")
     person.screenshot("incident-07-certificate")
@@ -277,7 +277,7 @@ def test_two_processes_have_one_node_id(three_sites, sign_in, tmp_path):
     person = sign_in(leader, "viewer")
     copy.start("--moved")
     person.sees(f"A second process has asked for the lease of node {original.name}")
-    person.sees("find and stop the copy")
+    person.sees("Find and stop the copy")
     person.screenshot("incident-11-contested")
     person.follow(f"Open {original.name}")
     person.sees("node.contested", within="#events")

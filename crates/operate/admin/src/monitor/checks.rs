@@ -24,8 +24,8 @@ use tonic_health::server::HealthReporter;
 
 use super::Monitor;
 use crate::http::{NEW_CHECKOUTS_CHECK, Readiness, SITE_OPEN_CHECK};
+use crate::problems::recovery::sealed;
 use crate::service::isolation::IsolatedNode;
-use crate::service::recovery::SEALED_WARNING;
 
 /// The names of the checks, as `/readyz` prints them. `founded` means that the cluster is
 /// bootstrapped, `entitled` that the vendor's license document (the entitlement) is installed, and
@@ -110,7 +110,7 @@ impl Monitor {
     fn cluster_closed_reason(&self) -> Option<String> {
         let consensus = &self.context.consensus;
         if consensus.is_sealed() {
-            return Some(SEALED_WARNING.to_owned());
+            return Some(sealed().message());
         }
         let rebuilt = "the cluster was rebuilt, and waits until older checkouts have ended: see \
                        `leasehold status`";

@@ -10,7 +10,7 @@ pub(crate) mod layout;
 pub(crate) mod licenses;
 pub(crate) mod members;
 pub(crate) mod overrides;
-mod recovery;
+pub(crate) mod recovery;
 pub(crate) mod sets;
 pub(crate) mod tenants;
 

@@ -16,23 +16,19 @@ const BACKUP_WARNING_DAYS: u64 = 2;
 
 pub(super) fn collect(replica: &Replica, sources: &StatusSources) -> Vec<Problem> {
     let ledger = &replica.ledger;
-    let mut problems = Vec::new();
-    let mut add_critical = |kind, cause: &str, advice: &str| {
-        problems.push(Problem::new(kind, cause, advice).critical_if(true));
+    let mut problems = Vec::from_iter(sources.is_sealed.then(sealed));
+    let mut add_critical = |kind, cause: &str| {
+        problems.push(Problem::new(kind, cause, "").critical_if(true));
     };
-    if sources.is_sealed {
-        let advice = "Run the same `leasehold recover` again, to finish it";
-        add_critical(Kind::Sealed, "this node is sealed for a recovery, and gets no lease", advice);
-    }
     if let Some(cause) = leasehold_node::floor::advice(ledger) {
-        add_critical(Kind::FormatLevel, &cause, "");
+        add_critical(Kind::FormatLevel, &cause);
     }
     if let Some(reopens_at) = replica.reopens_at() {
         let wait = format_duration(reopens_at.since(sources.now));
         let cause = format!(
             "the cluster was rebuilt: nodes grant licenses again in {wait}, when all older checkouts have ended"
         );
-        add_critical(Kind::Closed, &cause, "");
+        add_critical(Kind::Closed, &cause);
     }
     for (id, released_at) in replica.releases_of_removed_nodes() {
         if ledger.units_withheld(id) > 0 && !ledger.holds_unlimited(id) {
@@ -57,6 +53,12 @@ pub(super) fn collect(replica: &Replica, sources: &StatusSources) -> Vec<Problem
         problems.push(problem.since(ledger.last_backup_unix_ms()));
     }
     problems
+}
+
+pub(crate) fn sealed() -> Problem {
+    let cause = "this node is sealed for a recovery, and gets no lease";
+    let advice = "Run the same `leasehold recover` again, to finish it";
+    Problem::new(Kind::Sealed, cause, advice).critical_if(true)
 }
 
 fn sites_without_nodes(ledger: &Ledger) -> impl Iterator<Item = Problem> {

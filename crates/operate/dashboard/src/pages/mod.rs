@@ -182,7 +182,7 @@ impl PageContext {
         command_for_query(name, fields, &self.query)
     }
 
-    fn drain_of(&self, site: &str) -> Option<&v1::SiteDrain> {
+    pub(crate) fn drain_of(&self, site: &str) -> Option<&v1::SiteDrain> {
         self.overview.failover.sites.iter().find(|record| record.name == site)?.drain.as_ref()
     }
 

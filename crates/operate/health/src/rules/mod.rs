@@ -182,7 +182,7 @@ pub(crate) mod tests {
     #[test]
     fn a_removed_node_blames_no_other_node() {
         let mut overview = overview(&[LeaseState::Removed, LeaseState::Live]);
-        overview.status.set_standing(v1::Standing::Member);
+        overview.status.set_standing(Standing::Member);
         overview.leaderless = Some(v1::Leaderless::default());
         let advice: Vec<_> =
             collect_all(&overview).into_iter().map(|(_, it)| it.advice()).collect();

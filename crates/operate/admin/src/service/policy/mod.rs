@@ -46,7 +46,7 @@ use crate::service::orders::{
 };
 use crate::service::{AdminService, not_bootstrapped};
 
-pub(super) use suggestion::did_you_mean;
+pub(crate) use suggestion::did_you_mean;
 pub(super) use warnings::{strict_caps_warning, strictly_capped_tenants};
 
 /// Enough for the units of a dead node to be released, unless they have an autonomy.

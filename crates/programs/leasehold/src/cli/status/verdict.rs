@@ -96,7 +96,7 @@ impl<Status> JudgedStatus<Status> {
 
 /// `leasehold status --check`. Monitoring systems show the first line, so notices come after it.
 pub(in crate::cli) async fn check(options: &StatusOptions, output: Output) -> ExitCode {
-    let checked = async {
+    let checked = Box::pin(async {
         let overview = summary::fetch(&options.connection.target().await?).await?;
         let judged = JudgedStatus::new(&overview, ());
         output.print(&judged, |judged| {
@@ -105,7 +105,7 @@ pub(in crate::cli) async fn check(options: &StatusOptions, output: Output) -> Ex
             plugin_line(severity(judged.worst), &format!("{}{problem}", judged.verdict.text))
         })?;
         Ok::<_, Failure>(judged.worst)
-    };
+    });
     let exit_code = with_notices_last(async {
         let failure = match checked.await {
             Ok(Grade::Good) => return 0,
