@@ -65,130 +65,72 @@ fn set_of(kind: &EventKind) -> Option<&SetName> {
     Some(set)
 }
 
+#[rustfmt::skip] // It reads best as a table.
 fn word(ledger: &Ledger, kind: &EventKind) -> Wording {
     use EventKind::*;
     let node = kind.node().map_or_default(|node| ledger.node_name(node));
     match kind {
         Bootstrapped { cluster } => say!(ClusterFounded, "cluster {cluster} was founded"),
-        Leaderless { for_ms } => say!(
-            ClusterLeaderless,
-            "there was no leader for {} s from this time on: leases ended, and no license was granted except under an autonomy",
-            for_ms / 1_000
-        ),
+        Leaderless { for_ms } => say!(ClusterLeaderless, "there was no leader for {} s from this time on: leases ended, \
+            and no license was granted except under an autonomy", for_ms / 1_000),
         Recovered { mode, lost } => recovered(ledger, *mode, lost),
         Reopened => say!(ClusterReopened, "nodes may grant licenses again"),
-        LevelRaised { to, .. } => say!(
-            ClusterLevel,
-            "every node supports format level {to}: the cluster uses it from now on"
-        ),
-        TimingsChanged { timings: Timings { lease_ms, checkout_ttl_ms, .. } } => say!(
-            ClusterTimings,
-            "an operator changed the timings: lease_ms = {lease_ms}, checkout_ttl_ms = {checkout_ttl_ms}"
-        ),
-        TwoSitesDecided(TwoSites::FailOver { production, standby }) => say!(
-            ClusterTwoSites,
-            "site {production} fails over to site {standby}: an operator states that no disk is cloned"
-        ),
-        TwoSitesDecided(_) => {
-            say!(ClusterTwoSites, "an operator declined the failover of two sites")
-        }
-        OutageEnded { for_s, .. } => {
-            say!(OutageEnded, "no node could grant a license for {for_s} s")
-        }
-        OutagesAcknowledged { .. } => {
-            say!(OutageAcknowledged, "an operator acknowledged the cluster's outages")
-        }
-        EntrySkipped { index } => {
-            say!(LogSkipped, "ALARM: operators made the nodes skip log entry {index}")
-        }
+        LevelRaised { to, .. } => say!(ClusterLevel, "every node supports format level {to}: the cluster uses it from now on"),
+        TimingsChanged { timings: Timings { lease_ms, checkout_ttl_ms, .. } } =>
+            say!(ClusterTimings, "an operator changed the timings: lease_ms = {lease_ms}, checkout_ttl_ms = {checkout_ttl_ms}"),
+        TwoSitesDecided(TwoSites::FailOver { production, standby }) =>
+            say!(ClusterTwoSites, "site {production} fails over to site {standby}: an operator states that no disk is cloned"),
+        TwoSitesDecided(_) => say!(ClusterTwoSites, "an operator declined the failover of two sites"),
+        OutageEnded { for_s, .. } => say!(OutageEnded, "no node could grant a license for {for_s} s"),
+        OutagesAcknowledged { .. } => say!(OutageAcknowledged, "an operator acknowledged the cluster's outages"),
+        EntrySkipped { index } => say!(LogSkipped, "ALARM: operators made the nodes skip log entry {index}"),
 
         Admitted { site, .. } => say!(NodeAdmitted, "node {node} joined in site {site}"),
         Removed { .. } => say!(NodeRemoved, "node {node} was removed; its id is never used again"),
         LeaseOpened { .. } => say!(LeaseOpened, "node {node} is up"),
         LeaseEnded { .. } => say!(LeaseEnded, "node {node} is down"),
         LeaseClosed { .. } => say!(LeaseClosed, "node {node} was stopped"),
-        NodeIsolated { .. } => {
-            say!(NodeAlone, "node {node} is down or isolated, and keeps its own site's units")
-        }
+        NodeIsolated { .. } => say!(NodeAlone, "node {node} is down or isolated, and keeps its own site's units"),
         NodeReconnected { .. } => say!(NodeHeard, "node {node} is up, and no longer isolated"),
         Fenced { powered_off, .. } => {
-            let confirmation =
-                if *powered_off { ", and confirmed that it is powered off" } else { "" };
-            say!(
-                NodeFenced,
-                "an operator fenced node {node}{confirmation}: it grants nothing until it is unfenced"
-            )
+            let confirmation = if *powered_off { ", and confirmed that it is powered off" } else { "" };
+            say!(NodeFenced, "an operator fenced node {node}{confirmation}: it grants nothing until it is unfenced")
         }
-        Unfenced { .. } => {
-            say!(NodeUnfenced, "an operator unfenced node {node}: it may grant licenses again")
-        }
+        Unfenced { .. } => say!(NodeUnfenced, "an operator unfenced node {node}: it may grant licenses again"),
         Unfrozen { units, .. } => say!(UnitsThawed, "{units} units of node {node} are free again"),
-        NodeIdContested { process, .. } => say!(
-            NodeContested,
-            "ALARM: process {process} runs under the id of node {node} while another process has the lease, and grants nothing: check for a second copy of the node, and stop one"
-        ),
+        NodeIdContested { process, .. } => say!(NodeContested, "ALARM: process {process} runs under the id of node {node} \
+            while another process has the lease, and grants nothing: check for a second copy of the node, and stop one"),
         BuildChanged { build, .. } => say!(NodeBuild, "node {node} runs version {build}"),
         MemberChanged { node, change } => member_changed(ledger, *node, change),
         DirectoryMovedOrRestored { provenance, .. } => directory_confirmed(&node, *provenance),
 
         SiteDown { site, .. } => say!(SiteDown, "site {site} is down"),
         SiteUp { site, .. } => say!(SiteUp, "site {site} is up again"),
-        SiteRecovered { site, .. } => {
-            say!(SiteWell, "site {site} has stayed up, so its failover ends")
-        }
+        SiteRecovered { site, .. } => say!(SiteWell, "site {site} has stayed up, so its failover ends"),
         SiteDrained { site, for_ms } => {
             let duration = for_ms.map_or_default(|ms| format!(" for {}", format_duration(ms)));
-            say!(
-                SiteDrained,
-                "an operator drained site {site}{duration}: it grants no new licenses"
-            )
+            say!(SiteDrained, "an operator drained site {site}{duration}: it grants no new licenses")
         }
         SiteResumed { site } => say!(SiteResumed, "site {site} is no longer drained"),
-        DrainsSuspended { is_suspended: true } => {
-            say!(SiteDrainSuspended, "no other site is up: drained sites grant licenses again")
-        }
-        DrainsSuspended { is_suspended: false } => {
-            say!(SiteDrainResumed, "another site is up: drained sites grant no new licenses")
-        }
+        DrainsSuspended { is_suspended: true } => say!(SiteDrainSuspended, "no other site is up: drained sites grant licenses again"),
+        DrainsSuspended { is_suspended: false } => say!(SiteDrainResumed, "another site is up: drained sites grant no new licenses"),
         StillOverridden { target, operator_override, days } => {
             let days = if *days == 1 { "a day".to_owned() } else { format!("{days} days") };
-            say!(
-                OverrideLasts,
-                "for {days} now {}",
-                describe_override(ledger, target, operator_override)
-            )
+            say!(OverrideLasts, "for {days} now {}", describe_override(ledger, target, operator_override))
         }
 
-        EntitlementInstalled { serial } => {
-            say!(EntitlementInstalled, "the entitlement with serial {serial} was put in force")
-        }
+        EntitlementInstalled { serial } => say!(EntitlementInstalled, "the entitlement with serial {serial} was put in force"),
         SetChanged { set, availability: Ok(()) } => say!(SetOpened, "set {set} grants licenses"),
-        SetChanged { set, availability: Err(reason) } => {
-            say!(SetClosed, "set {set} grants nothing: {reason}")
-        }
-        SetEnds { set, term: ExpiryKind::Contract, on } => {
-            say!(SetEnds, "the contract of set {set} ends after {on}: then it grants nothing")
-        }
-        SetEnds { set, term: ExpiryKind::Maintenance, on } => say!(
-            SetEnds,
-            "maintenance of set {set} ends after {on}: engines that were built later can't use it"
-        ),
+        SetChanged { set, availability: Err(reason) } => say!(SetClosed, "set {set} grants nothing: {reason}"),
+        SetEnds { set, term: ExpiryKind::Contract, on } => say!(SetEnds, "the contract of set {set} ends after {on}: then it grants nothing"),
+        SetEnds { set, term: ExpiryKind::Maintenance, on } =>
+            say!(SetEnds, "maintenance of set {set} ends after {on}: engines that were built later can't use it"),
         SetPlaced { set } => say!(SetPlaced, "an operator changed the placement of set {set}"),
         BackupStateChanged { set, state, causes } => backup_changed(ledger, set, *state, causes),
-        PolicySet { revision, tenants: 0 } => {
-            say!(PolicySet, "the policy was removed (revision {revision})")
-        }
-        PolicySet { revision, tenants } => say!(
-            PolicySet,
-            "policy revision {revision} is in force, with {}",
-            format_count(*tenants, "tenant")
-        ),
-        EvictionOrdered { calls } => {
-            say!(EvictionOrdered, "these running calls lose their licenses: {calls}")
-        }
-        CertificateRevoked { id, holder } => {
-            say!(CertificateRevoked, "certificate {id} of {holder} is revoked")
-        }
+        PolicySet { revision, tenants: 0 } => say!(PolicySet, "the policy was removed (revision {revision})"),
+        PolicySet { revision, tenants } => say!(PolicySet, "policy revision {revision} is in force, with {}", format_count(*tenants, "tenant")),
+        EvictionOrdered { calls } => say!(EvictionOrdered, "these running calls lose their licenses: {calls}"),
+        CertificateRevoked { id, holder } => say!(CertificateRevoked, "certificate {id} of {holder} is revoked"),
 
         Cloud(event) => cloud_event(event),
         UsageFull => say!(UsageFull, "a usage total has reached its limit"),

@@ -400,9 +400,7 @@ fn node_status(
             || [Some(sources.node), sources.leader].contains(&Some(id))
             || sources.answering.contains(&id),
         paused_ms: report.and_then(|report| report.setup.as_ref()).map_or(0, |it| it.paused_ms),
-        software_version: announced
-            .map(|announcement| announcement.build.to_string())
-            .unwrap_or_default(),
+        software_version: announced.map_or_default(|it| it.build.to_string()),
         highest_level: announced.map_or(0, |announcement| announcement.level.0),
         engine_address: address(|announcement| &announcement.engine_address),
         admin_address: address(|announcement| &announcement.admin_address),

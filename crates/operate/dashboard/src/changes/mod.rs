@@ -149,105 +149,41 @@ impl OperatorAction {
         candidates.into_iter().find(|action| action.description().key == query.text("what"))
     }
 
+    #[rustfmt::skip] // It reads best as a table.
     fn description(&self) -> Description {
         let (key, operation, label, result_page, explanation) = match self {
-            Self::Fence { powered_off: false, .. } => (
-                "fence",
-                Operation::FenceNode,
-                "Fence {}",
-                "/nodes",
-                "The node's lease ends. It grants and renews nothing until you unfence it, and keeps its vote.",
-            ),
-            Self::Fence { powered_off: true, .. } => (
-                "fence-off",
-                Operation::FenceNode,
-                "Fence {} as powered off",
-                "/nodes",
+            Self::Fence { powered_off: false, .. } => ("fence", Operation::FenceNode, "Fence {}", "/nodes",
+                "The node's lease ends. It grants and renews nothing until you unfence it, and keeps its vote."),
+            Self::Fence { powered_off: true, .. } => ("fence-off", Operation::FenceNode, "Fence {} as powered off", "/nodes",
                 "You confirm that the machine is off. Its lease ends, and its units become free for its calls at once. \
-                 If the machine runs after all, units may be used twice. Units with an unlimited autonomy stay with the node.",
-            ),
-            Self::Unfence { .. } => (
-                "unfence",
-                Operation::UnfenceNode,
-                "Unfence {}",
-                "/nodes",
-                "The node gets a new lease, and grants licenses again.",
-            ),
-            Self::Remove { .. } => (
-                "remove",
-                Operation::RemoveNode,
-                "Remove {}",
-                "/nodes",
-                "The node leaves the cluster for good, with its vote. Its id is never used again.",
-            ),
-            Self::StepDown { .. } => (
-                "step-down",
-                Operation::StepDown,
-                "Let {} step down",
-                "/nodes",
+                 If the machine runs after all, units may be used twice. Units with an unlimited autonomy stay with the node."),
+            Self::Unfence { .. } => ("unfence", Operation::UnfenceNode, "Unfence {}", "/nodes",
+                "The node gets a new lease, and grants licenses again."),
+            Self::Remove { .. } => ("remove", Operation::RemoveNode, "Remove {}", "/nodes",
+                "The node leaves the cluster for good, with its vote. Its id is never used again."),
+            Self::StepDown { .. } => ("step-down", Operation::StepDown, "Let {} step down", "/nodes",
                 "Another voter becomes the leader, within about a second. The node keeps its vote and keeps granting \
-                 licenses. No call is affected.",
-            ),
-            Self::Drain { .. } => (
-                "drain",
-                Operation::DrainSite,
-                "Drain {}",
-                "/nodes",
+                 licenses. No call is affected."),
+            Self::Drain { .. } => ("drain", Operation::DrainSite, "Drain {}", "/nodes",
                 "The site grants nothing new. Running calls continue, and engines ask other sites. Backup sets that \
-                 cover the site become active, unless only operators activate them.",
-            ),
-            Self::Resume { .. } => (
-                "resume",
-                Operation::ResumeSite,
-                "Resume {}",
-                "/nodes",
-                "The site grants licenses again.",
-            ),
-            Self::Activate { .. } => (
-                "activate",
-                Operation::ActivateSet,
-                "Activate {}",
-                "/sets",
-                "The backup set grants its units. The vendor learns what was used of them.",
-            ),
-            Self::StandDown { .. } => (
-                "stand-down",
-                Operation::StandDownSet,
-                "Return {} to standby",
-                "/sets",
+                 cover the site become active, unless only operators activate them."),
+            Self::Resume { .. } => ("resume", Operation::ResumeSite, "Resume {}", "/nodes",
+                "The site grants licenses again."),
+            Self::Activate { .. } => ("activate", Operation::ActivateSet, "Activate {}", "/sets",
+                "The backup set grants its units. The vendor learns what was used of them."),
+            Self::StandDown { .. } => ("stand-down", Operation::StandDownSet, "Return {} to standby", "/sets",
                 "The backup set grants nothing new, and ignores the outages in progress. Its calls continue, and move \
-                 to production units as these become free.",
-            ),
-            Self::Install { .. } => (
-                "install",
-                Operation::InstallEntitlement,
-                "Install the entitlement",
-                "/vendor",
-                "This entitlement replaces the one in force. No running call loses its units.",
-            ),
-            Self::SyncWithVendor => (
-                "sync",
-                Operation::AskVendor,
-                "Send a report now",
-                "/vendor",
-                "The leader sends a report to the vendor now. The page Vendor shows its content.",
-            ),
-            Self::AcknowledgeOutages { .. } => (
-                "acknowledge",
-                Operation::AcknowledgeOutages,
-                "Acknowledge outage {}",
-                "/",
+                 to production units as these become free."),
+            Self::Install { .. } => ("install", Operation::InstallEntitlement, "Install the entitlement", "/vendor",
+                "This entitlement replaces the one in force. No running call loses its units."),
+            Self::SyncWithVendor => ("sync", Operation::AskVendor, "Send a report now", "/vendor",
+                "The leader sends a report to the vendor now. The page Vendor shows its content."),
+            Self::AcknowledgeOutages { .. } => ("acknowledge", Operation::AcknowledgeOutages, "Acknowledge outage {}", "/",
                 "This outage and all earlier ones leave the overview and the status, for all operators. They stay in \
-                 the history.",
-            ),
-            Self::EndSession { .. } => (
-                "end-session",
-                Operation::EndSession,
-                "Revoke access {}",
-                "/people",
+                 the history."),
+            Self::EndSession { .. } => ("end-session", Operation::EndSession, "Revoke access {}", "/people",
                 "The link stops working, and its browser is signed out. If it invited an administrator, their own \
-                 invitations end too. A certificate and its invitations stay valid.",
-            ),
+                 invitations end too. A certificate and its invitations stay valid."),
         };
         Description { key, operation, label, result_page, explanation }
     }
