@@ -131,7 +131,6 @@ fn word(ledger: &Ledger, kind: &EventKind) -> Wording {
         PolicySet { revision, tenants } => say!(PolicySet, "policy revision {revision} is in force, with {}", format_count(*tenants, "tenant")),
         EvictionOrdered { calls } => say!(EvictionOrdered, "these running calls lose their licenses: {calls}"),
         CertificateRevoked { id, holder } => say!(CertificateRevoked, "certificate {id} of {holder} is revoked"),
-
         Cloud(event) => cloud_event(event),
         UsageFull => say!(UsageFull, "a usage total has reached its limit"),
         WorkUnbilled { work } => (Type::UsageUnbilled, describe_unbilled(work)),
