@@ -76,8 +76,13 @@ fn a_mistake_in_the_hosts_or_the_key_leaves_no_file() {
 }
 
 #[test]
-fn a_check_that_gets_no_answer_is_unknown() {
-    for address in ["--admin=127.0.0.1:1", "--typo"] {
-        assert_eq!(run(&["status", "--check", "--plain-text", address]).status.code(), Some(3));
-    }
+fn a_check_is_critical_in_its_first_line_if_no_node_answers_and_unknown_after_a_typo() {
+    assert_eq!(run(&["status", "--check", "--typo"]).status.code(), Some(3));
+    let output = tempfile::NamedTempFile::new().unwrap();
+    let file = || output.as_file().try_clone().unwrap();
+    let line = ["status", "--check", "--plain-text", "--admin=127.0.0.1:1,127.0.0.1:2"];
+    let status = program().args(line).stdout(file()).stderr(file()).status().unwrap();
+    let text = fs::read_to_string(output.path()).unwrap();
+    assert!(text.starts_with("LEASEHOLD CRITICAL") && text.contains("trying"), "{text}");
+    assert_eq!(status.code(), Some(2));
 }
