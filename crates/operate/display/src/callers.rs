@@ -12,6 +12,9 @@ use crate::{format_count, format_duration, format_list, policy_rule_name, reason
 /// The footnote of a table that has an inexact count.
 pub const INEXACT_COUNT_NOTE: &str = "? marks a count that is not exact: it is what the nodes have \
                                       seen, and the true number may differ";
+/// Where a list of denials begins.
+pub const OLDER_DENIALS_NOTE: &str =
+    "a node lists denials since it started, and its log has older ones";
 /// The warning for a list of holders that may be incomplete.
 pub const UNLISTED_CALLS_NOTE: &str = "calls that are moving, or whose node has restarted or lost its lease, are missing until they have renewed";
 

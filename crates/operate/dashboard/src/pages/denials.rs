@@ -3,9 +3,9 @@
 //! site. The commands `leasehold denials` and `leasehold explain` show the same.
 
 use leasehold_display::{
-    CellFormats, DenialTotals, denials_table, describe_dry_run_denial, describe_dry_run_tenant,
-    describe_expectation, describe_past_causes, dry_run_table, ended_calls_table, is_lost_call,
-    reason_name, to_sentence,
+    CellFormats, DenialTotals, OLDER_DENIALS_NOTE, denials_table, describe_dry_run_denial,
+    describe_dry_run_tenant, describe_expectation, describe_past_causes, dry_run_table,
+    ended_calls_table, is_lost_call, reason_name, to_sentence,
 };
 use leasehold_pages::{Block, Cell, ConcernView, FormField, Input, Page, Section, Tone};
 use leasehold_wire::v1;
@@ -108,15 +108,14 @@ async fn list_sections(context: &PageContext) -> Result<Vec<Section>, Status> {
         Block::Table(table.apply_query(&context.query))
     };
     let denials = denials_table(&Vec::from_iter(response.denials.iter().rev()), context)
-        .with_empty_text(
-            "The nodes know of no such denial since they started. Their logs have older ones.",
-        )
+        .with_empty_text("The nodes know of no such denial.")
         .apply_query(&context.query);
+    let older = Block::Note(to_sentence(OLDER_DENIALS_NOTE));
     let command = Block::command(context.command("denials", &["feature", "tenant"]));
     let mut sections = vec![
         Section::new("Totals of the lists below", total_blocks(context, &response)),
         Section::new("Lost calls", [calls("calls", &lost)]),
-        Section::new("Last denials", [Block::Table(denials), command]),
+        Section::new("Last denials", [Block::Table(denials), older, command]),
     ];
     if !ended.is_empty() {
         let note = "A checkout is abandoned if it expires at a healthy node, as after the crash of its engine.";

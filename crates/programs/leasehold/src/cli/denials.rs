@@ -5,9 +5,10 @@
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use leasehold_display::{
-    Cell, CellFormats, DenialTotals, INEXACT_COUNT_NOTE, cause_name, denials_table,
-    denied_caller_name, describe_past_causes, ended_calls_table, format_call_count, format_list,
-    format_table, format_timestamp, is_lost_call, known_call_count, policy_rule_name, reason_name,
+    Cell, CellFormats, DenialTotals, INEXACT_COUNT_NOTE, OLDER_DENIALS_NOTE, cause_name,
+    denials_table, denied_caller_name, describe_past_causes, ended_calls_table, format_call_count,
+    format_list, format_table, format_timestamp, is_lost_call, known_call_count, policy_rule_name,
+    reason_name,
 };
 use leasehold_wire::v1;
 use serde::Serialize;
@@ -192,9 +193,7 @@ fn text(response: &v1::ListDenialsResponse, totals: DenialTotals) -> String {
     let v1::ListDenialsResponse { lost_calls, denials, silent_nodes, .. } = response;
     if lost_calls.is_empty() && denials.is_empty() {
         let nodes = if silent_nodes.is_empty() { "nodes" } else { "nodes that answered" };
-        return format!(
-            "the {nodes} know of no such denial since they started; their logs have older ones\n"
-        );
+        return format!("the {nodes} know of no such denial; {OLDER_DENIALS_NOTE}\n");
     }
     let (lost, ended): (Vec<_>, Vec<_>) = lost_calls.iter().partition(|call| is_lost_call(call));
     let denied_heading = if lost_calls.is_empty() { "" } else { "callers that were denied:\n" };
@@ -221,6 +220,7 @@ fn text(response: &v1::ListDenialsResponse, totals: DenialTotals) -> String {
         let advice = "raise --limit, or see `leasehold history` for all";
         lines.push(format!("these totals cover only the rows above: {advice}"));
     }
+    lines.push(OLDER_DENIALS_NOTE.to_owned());
     lines.extend(describe_past_causes(response, |unix_ms| Terminal.time(unix_ms).text));
     lines.join("\n") + "\n"
 }

@@ -111,7 +111,7 @@ impl Scene {
             self.cluster.start_node(node);
         }
         wait_until("`denials` refers to the log", TIMEOUT, async || {
-            self.run("denials").await.contains("their logs have older ones").then_some(())
+            self.run("denials").await.contains("its log has older ones").then_some(())
         })
         .await;
         let log = self.cluster.log_since(1, 0);

@@ -135,9 +135,9 @@ async fn a_forgotten_node_shows_in_the_status_and_gets_no_log_once_its_secret_is
         }
         if step == "switch" {
             std::fs::copy(deployment.path("secrets/ca.pem"), deployment.path("both.pem")).unwrap();
-            deployment
-                .wait_for_warning(0, &format!("node {} has `add`", membership.nodes[forgotten]))
-                .await;
+            let nodes = deployment.operator(0).status().await.unwrap().nodes;
+            let node = nodes.iter().find(|node| node.node_id == membership.nodes[forgotten]);
+            deployment.wait_for_warning(0, &format!("node {} has `add`", node.unwrap().name)).await;
             deployment.wait_for_warning(0, "has `switch`").await;
         }
     }
