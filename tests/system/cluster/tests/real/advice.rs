@@ -100,7 +100,7 @@ async fn the_advice_for_sets_and_nodes_of_three_sites_ends_its_problem() {
     operator.follow("one more node fails", "node remove", "").await;
 
     operator.run("set place main --home site-1 --away idle --reason test").await;
-    operator.cluster.install_sets(sets("renewed", "any")).await;
+    operator.cluster.install_sets(sets("main2", "any")).await;
     operator.follow("lacks the placement", "--like", "").await;
 }
 
