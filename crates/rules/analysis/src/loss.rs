@@ -375,9 +375,8 @@ impl<'a> LossScenario<'a> {
         let sites = remaining_sites(self.ledger, self.lost);
         let activated = self.activated_sets();
         let autonomous = self.ledger.sets().iter().filter(|(name, set)| {
-            set.autonomy_ms > 0
+            sites.iter().any(|site| set.autonomy_ms_at(site) > 0)
                 && set.contract == ContractPhase::Running
-                && set.home.as_ref().is_some_and(|home| sites.contains(home))
                 && (set.state == SetState::Active || activated.contains(name))
         });
         autonomous.collect()

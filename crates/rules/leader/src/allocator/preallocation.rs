@@ -90,8 +90,8 @@ impl Allocator {
         commands
     }
 
-    /// Free units of the pool at each connected node of its home site. `None` if one of these nodes
-    /// has not reported yet, or if no node there is connected.
+    /// Free units of the pool at each connected node of its home site, except witnesses. `None` if
+    /// one of these nodes has not reported yet, or if there is none.
     fn free_units_at_home(
         &self,
         ledger: &Ledger,
@@ -100,7 +100,8 @@ impl Allocator {
     ) -> Option<FreeUnitsByNode> {
         let mut free_by_node = FreeUnitsByNode::new();
         for (node, lease) in ledger.connected_leases() {
-            if ledger.site_of(node) == Some(home) {
+            if ledger.node(node).is_some_and(|record| record.site == *home && !record.is_witness())
+            {
                 let report = self.report_in_epoch(node, lease.epoch)?;
                 free_by_node.insert(node, report.free_units(pool));
             }

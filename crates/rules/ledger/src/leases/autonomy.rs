@@ -1,8 +1,8 @@
 //! Lets a node keep granting license units during a network partition, beyond the end of a normal
 //! lease. This is the ledger's side: how long it waits before it takes those units away.
 //!
-//! A license set may have a home site and an *autonomy*: the time after their last heartbeat for
-//! which nodes of that site may keep granting its units. Each *allocation* (the units that one node
+//! A license set may have an *autonomy*: the time after their last heartbeat for which the nodes of its
+//! home site, or all nodes if it has none, may keep granting its units. Each *allocation* (the units that one node
 //! holds of one feature of a set) stores its own autonomy. When that time is over, the allocation
 //! *freezes*: no node may grant its units. For example, with a lease of 10 s and an autonomy of
 //! 15 min:
@@ -27,7 +27,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::event::EventKind;
 use crate::id::{AllocationId, Epoch, NodeId, PoolId};
-use crate::{Allocation, AllocationState, FrozenLease, LeaseRecord, Ledger, SetRecord};
+use crate::{Allocation, AllocationState, FrozenLease, LeaseRecord, Ledger, Level};
+
+/// From this format level on, a set without a home may have a timed autonomy, and a witness has none.
+pub(crate) const CUT_OFF_LEVEL: Level = Level(7);
 
 /// The nodes that have not yet confirmed a reduction of their autonomy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,17 +45,31 @@ impl Ledger {
     /// The configured autonomy: how long after its last heartbeat `node` may grant units of `pool`.
     /// 0 means that only the normal lease applies.
     pub fn configured_autonomy_ms(&self, node: NodeId, pool: PoolId) -> u64 {
+        let Some(site) = self.site_of(node).filter(|_| self.may_have_autonomy(node)) else {
+            return 0;
+        };
         if pool.is_permits() {
-            return self.permit_autonomy_ms(node, pool);
+            return self.permit_autonomy_ms(site, pool);
         }
-        let set = self.pools.get(&pool.whole()).and_then(|pool| self.sets.get(&pool.spec.set));
-        let is_home =
-            |set: &&SetRecord| set.home.is_some() && set.home.as_ref() == self.site_of(node);
-        set.filter(is_home).map_or(0, |set| set.autonomy_ms)
+        self.set_of(pool).map_or(0, |set| set.autonomy_ms_at(site))
+    }
+
+    /// A witness grants nothing, so an autonomy would only keep its units from callers.
+    pub(crate) fn may_have_autonomy(&self, node: NodeId) -> bool {
+        self.level < CUT_OFF_LEVEL || !self.is_witness(node)
+    }
+
+    /// The nodes whose frozen units have an autonomy, and so may be missing for long. Some come more than once.
+    pub(crate) fn nodes_frozen_with_autonomy(&self) -> impl Iterator<Item = NodeId> {
+        let frozen = self.allocations.frozen().take_while(|_| self.level >= CUT_OFF_LEVEL);
+        frozen
+            .filter_map(|id| self.allocations.get(id))
+            .filter(|held| held.autonomy_ms > 0 && held.license_units() > 0)
+            .map(|held| held.node)
     }
 
     /// Updates the allocations after sets got another home or autonomy. Takes time in proportion to
-    /// all allocations, but runs only when an operator or the vendor has changed a set.
+    /// all allocations, but runs only when a set has changed, or which nodes are witnesses.
     pub(crate) fn update_autonomies(&mut self) {
         let outdated = self.allocations.iter().filter_map(|(id, allocation)| {
             if allocation.state != AllocationState::Live {

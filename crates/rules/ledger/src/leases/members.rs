@@ -37,6 +37,7 @@ impl Ledger {
         announcement: &Announcement,
     ) -> Result<(), CommandRefusal> {
         let level = self.level;
+        let had_autonomy = self.may_have_autonomy(node);
         let member = self.member_mut(node)?;
         let Announcement { build, process, provenance, level: highest, .. } = announcement;
         // The node's software must support the ledger's format level, the cluster-wide version of
@@ -45,6 +46,9 @@ impl Ledger {
             return Err(CommandRefusal::TooOld { node, highest: *highest, level });
         }
         let previous = member.announced.replace(announcement.clone());
+        if self.may_have_autonomy(node) != had_autonomy {
+            self.update_autonomies();
+        }
         if previous.as_ref().is_none_or(|previous| previous.build != *build) {
             self.record_event(EventKind::BuildChanged { node, build: build.clone() });
         }

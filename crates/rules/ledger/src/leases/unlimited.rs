@@ -347,6 +347,7 @@ impl Ledger {
     fn has_site_peer(&self, node: NodeId) -> bool {
         self.connected_leases().any(|(other, _)| {
             other != node
+                && self.may_have_autonomy(other)
                 && !self.has_announced_stop(other)
                 && self.site_of(other) == self.site_of(node)
         })

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::{Command, CommandRefusal};
 use crate::event::EventKind;
+use crate::leases::autonomy::CUT_OFF_LEVEL;
 use crate::sites::contracts::NOON_LEVEL;
 use crate::sites::placement::EXPLICIT_PLACEMENT_LEVEL;
 use crate::{Ledger, NodeRecord};
@@ -49,7 +50,7 @@ pub struct UnsupportedLevel {
 
 impl SupportedLevels {
     /// What this software can apply. `CONTRIBUTING.md` says when the highest one rises.
-    pub const THIS_BUILD: Self = Self { lowest: Level(1), highest: Level(6) };
+    pub const THIS_BUILD: Self = Self { lowest: Level(1), highest: Level(7) };
 
     /// Whether a build with these levels can apply a ledger at `level`. Level 0 fits every build,
     /// because every build can bootstrap a cluster.
@@ -162,6 +163,10 @@ impl Ledger {
         self.keep_recovery_time();
         if to >= EXPLICIT_PLACEMENT_LEVEL {
             self.write_implied_autonomies();
+        }
+        if from < CUT_OFF_LEVEL && to >= CUT_OFF_LEVEL {
+            self.drop_ignored_autonomies();
+            self.update_autonomies();
         }
         if to >= NOON_LEVEL {
             // The catalog's unlimited sets depend on the level.

@@ -94,7 +94,7 @@ impl Ledger {
     /// Whether the contract of `set`, which is one of `sets`, lasts until noon after its last day.
     #[must_use]
     pub fn ends_at_noon(&self, set: &LicenseSet, sets: &[LicenseSet]) -> bool {
-        self.level >= NOON_LEVEL && !has_successor(set, sets)
+        self.level >= NOON_LEVEL && !has_successor(set, sets, self.level)
     }
 
     /// The Unix time from which units are missing. That is noon if terms that last so long have all of them.
@@ -200,6 +200,7 @@ mod tests {
             (vec![old("main")], &["main"][..], &[][..]),
             (vec![old("main"), new("main-2027-01-01")], &["main-2027-01-01"], &["main-2027-01-01"]),
             (vec![old("y2026"), new("y2027")], &["y2027"], &["y2027"]),
+            (vec![old("main"), backup_for("east", new("spare"))], &["main", "spare"], &["spare"]),
             (vec![old("main"), long("more")], &["main", "more"], &["more"]),
             (
                 vec![old("main"), old("more"), new("more-2027-01-01")],

@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::command::CommandRefusal;
 use crate::event::{EventKind, OperatorOverride};
 use crate::id::{PoolId, SetName, SiteName};
+use crate::leases::autonomy::CUT_OFF_LEVEL;
 use crate::replay::OldRule;
 use crate::units::Units;
 use crate::{Ledger, Level, SetRecord, UNLIMITED_AUTONOMY_MS};
@@ -36,8 +37,8 @@ pub struct Placement {
     pub away: Option<AwayPolicy>,
     /// How many units of each feature other sites must leave to the home.
     pub keep: Option<u64>,
-    /// The set's *autonomy*: how long after its last heartbeat a node at the home site may keep
-    /// granting units, while it is cut off from the leader.
+    /// The set's *autonomy*: how long after its last heartbeat a node may keep granting units, while it is
+    /// cut off from the leader. With a home, that holds only there.
     pub autonomy_ms: Option<u64>,
     /// The sites whose outage activates a backup set.
     pub covers: Option<Vec<SiteName>>,
@@ -119,7 +120,9 @@ pub enum PlacementError {
     #[error("activate_after = {ms} ms is out of range: expected at most a day")]
     #[serde(rename = "TooLate")]
     ActivationDelayTooLong { ms: u64 },
-    #[error("autonomy applies only to sets with a home")]
+    #[error(
+        "without a home, an autonomy needs a time limit, and format level 7: see `leasehold cluster level`"
+    )]
     AutonomyWithoutHome,
     #[error(
         "autonomy = {ms} ms is out of range: expected 0 for none, or more than the {lease_ms} ms \
@@ -228,6 +231,12 @@ impl Placement {
         self.autonomy_ms.or(entitled_s.map(|seconds| seconds.saturating_mul(1_000)))
     }
 
+    /// Only an operator's timed value counts without a home, because it makes a node's death worse.
+    fn autonomy_ms_without_home(&self, level: Level) -> u64 {
+        let is_allowed = level >= CUT_OFF_LEVEL && !self.is_autonomy_implied;
+        self.autonomy_ms.filter(|ms| is_allowed && *ms != UNLIMITED_AUTONOMY_MS).unwrap_or(0)
+    }
+
     fn validate_autonomy(
         &self,
         set: &LicenseSet,
@@ -246,7 +255,7 @@ impl Placement {
             Some(HomeSetting::Floating) => false,
             None => set.home.is_some(),
         };
-        if !has_home && ms > 0 {
+        if !has_home && ms != self.autonomy_ms_without_home(level) {
             return Err(PlacementError::AutonomyWithoutHome);
         }
         let is_valid = ms == 0 || is_unlimited || (lease_ms + 1..=MAX_AUTONOMY_MS).contains(&ms);
@@ -284,8 +293,10 @@ impl SetRecord {
                 let is_implied =
                     self.away == AwayPolicy::Never && ledger.level < EXPLICIT_PLACEMENT_LEVEL;
                 let default_ms = if is_implied { IMPLIED_AUTONOMY_MS } else { 0 };
-                let autonomy_ms = autonomy_ms.unwrap_or(default_ms);
-                self.autonomy_ms = if self.home.is_some() { autonomy_ms } else { 0 };
+                self.autonomy_ms = match self.home {
+                    Some(_) => autonomy_ms.unwrap_or(default_ms),
+                    None => placement.autonomy_ms_without_home(ledger.level),
+                };
             }
             SetKind::Burst => {}
             SetKind::Backup => {
@@ -340,6 +351,17 @@ impl Ledger {
             if let Some((_, placement)) = self.placements.get_mut(&name) {
                 placement.autonomy_ms = Some(IMPLIED_AUTONOMY_MS);
                 placement.is_autonomy_implied = true;
+            }
+        }
+    }
+
+    /// Lets placements keep their meaning at [`CUT_OFF_LEVEL`]: the autonomy of a set that has lost its home
+    /// had no effect.
+    pub(crate) fn drop_ignored_autonomies(&mut self) {
+        for (name, (_, placement)) in &mut self.placements {
+            let set = self.sets.get(name);
+            if set.is_some_and(|set| set.kind == SetKind::Production && set.home.is_none()) {
+                placement.autonomy_ms.take_if(|ms| *ms != UNLIMITED_AUTONOMY_MS);
             }
         }
     }

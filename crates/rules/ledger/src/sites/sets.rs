@@ -55,8 +55,8 @@ pub struct SetRecord {
     pub away: AwayPolicy,
     /// How many units of each feature other sites leave to the home.
     pub keep: u64,
-    /// A node at the home site that is cut off from the leader may keep granting units of the set
-    /// for this long after its last heartbeat, or for as long as a lease lasts, if that is longer.
+    /// A node that is cut off from the leader may keep granting units of the set for this long after its last
+    /// heartbeat, or for as long as a lease lasts, if that is longer. With a home, that holds only there.
     pub autonomy_ms: u64,
     /// Whether the home is up and not drained.
     pub is_home_up: bool,
@@ -233,6 +233,12 @@ impl SetRecord {
     #[must_use]
     pub fn is_unlimited(&self) -> bool {
         self.autonomy_ms == UNLIMITED_AUTONOMY_MS
+    }
+
+    /// The autonomy of the nodes at `site`.
+    #[must_use]
+    pub fn autonomy_ms_at(&self, site: &SiteName) -> u64 {
+        if self.home.as_ref().is_none_or(|home| home == site) { self.autonomy_ms } else { 0 }
     }
 
     #[must_use]

@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::command::CommandRefusal;
 use crate::event::{EventKind, OperatorOverride};
 use crate::id::{AllocationId, NodeId, PoolId, SetName, SiteName};
+use crate::leases::autonomy::CUT_OFF_LEVEL;
 use crate::record::level::is_default;
 use crate::replay::OldRule;
 use crate::{LeaseRecord, Ledger, NodeRecord, SUSPICION_LEVEL};
@@ -185,8 +186,9 @@ impl Ledger {
                 }
             }
         }
-        // A site without members can't be down, unless a recovery has taken them, or they keep unlimited units.
+        // A site without members can't be down, unless a recovery has taken them, or an autonomy keeps their units.
         let missed = self.unreplaced_nodes().chain(self.holders_with_frozen_units());
+        let missed = missed.chain(self.nodes_frozen_with_autonomy());
         for site in missed.filter_map(|node| self.site_of(node)) {
             live_by_site.entry(site.clone()).or_default();
         }
@@ -245,6 +247,8 @@ impl Ledger {
     /// * The node is suspected or isolated, or its units are frozen after a failure.
     /// * Its lease has ended (it was fenced, removed or replaced), but it may still grant a set that has a home.
     /// * It keeps unlimited units through a restart.
+    ///
+    /// A witness counts only while it still has units, as from the time before it became one.
     fn withholding_sites(&self) -> BTreeSet<SiteName> {
         let maybe_live = self
             .allocations
@@ -253,8 +257,10 @@ impl Ledger {
             .map(|allocation| allocation.node);
         let out_of_reach = self.nodes.keys().copied().filter(|node| self.is_out_of_reach(*node));
         let nodes = maybe_live.chain(out_of_reach).chain(self.nodes_frozen_by_failure());
+        let has_units =
+            |node| self.level >= CUT_OFF_LEVEL && self.allocations.units_of(node) != (0, 0);
         nodes
-            .filter(|node| !self.is_witness(*node))
+            .filter(|node| !self.is_witness(*node) || has_units(*node))
             .filter_map(|node| self.site_of(node))
             .chain(self.restarting_sites())
             .cloned()
@@ -262,7 +268,7 @@ impl Ledger {
     }
 
     /// Logs from below [`SUSPICION_LEVEL`] were also applied by nodes that knew no witness.
-    fn is_witness(&self, node: NodeId) -> bool {
+    pub(crate) fn is_witness(&self, node: NodeId) -> bool {
         self.level >= SUSPICION_LEVEL && self.node(node).is_some_and(NodeRecord::is_witness)
     }
 
@@ -323,6 +329,7 @@ impl Ledger {
     }
 
     /// Drains a site by an operator's order. Refused unless another site is up and has no drain.
+    /// From format level 7 on, a later end extends a drain, and changes nothing else.
     pub(crate) fn drain_site(
         &mut self,
         name: &SiteName,
@@ -335,13 +342,19 @@ impl Ledger {
         let Some(site) = self.sites.get_mut(name) else {
             return Err(CommandRefusal::UnknownSite { site: name.clone() });
         };
-        if site.drain.is_some() {
-            return Err(CommandRefusal::SiteDrained { site: name.clone() });
+        let until_ms = for_ms.map(|for_ms| self.clock_ms.saturating_add(for_ms));
+        if let Some(drain) = &mut site.drain {
+            let is_later = until_ms.unwrap_or(u64::MAX) > drain.until_ms.unwrap_or(u64::MAX);
+            if !is_later || self.level < CUT_OFF_LEVEL {
+                return Err(CommandRefusal::SiteDrained { site: name.clone() });
+            }
+            drain.until_ms = until_ms;
+            self.record_event(EventKind::SiteDrained { site: name.clone(), for_ms });
+            return Ok(());
         }
         if !is_another_site_up {
             return Err(CommandRefusal::LastSite { site: name.clone() });
         }
-        let until_ms = for_ms.map(|for_ms| self.clock_ms.saturating_add(for_ms));
         site.drain = Some(DrainOrder { operator_override, until_ms, is_suspended: false });
         self.record_event(EventKind::SiteDrained { site: name.clone(), for_ms });
         // An operator may have told a backup set to ignore this site's outage. This drain is the

@@ -12,6 +12,9 @@ use crate::{Ledger, Level, SetRecord, UNLIMITED_AUTONOMY_MS};
 /// From this format level on, a new term gets the placement of the last one.
 pub(crate) const TERMS_LEVEL: Level = Level(5);
 
+/// From this format level on, only a set of the same kind continues a contract.
+const SAME_KIND_LEVEL: Level = Level(7);
+
 const DAY_SUFFIX_BYTES: usize = "-2028-01-01".len();
 
 /// A set's name, split into that of its contract and its first day.
@@ -47,12 +50,14 @@ impl<'a> TermName<'a> {
 
 /// Whether one of `sets` continues `set` on the day after its end. Hand-signed names may differ in any way, so a set that
 /// starts on that day with one of its features counts, too, unless it continues another contract.
-pub(super) fn has_successor(set: &LicenseSet, sets: &[LicenseSet]) -> bool {
+pub(super) fn has_successor(set: &LicenseSet, sets: &[LicenseSet], level: Level) -> bool {
     let Some(next_day) = set.contract_end.add_days(1) else { return false };
     let is_same_contract = |a: &LicenseSet, b: &LicenseSet| {
         TermName::of(&a.name).has_same_contract(TermName::of(&b.name))
     };
-    let mut next_sets = sets.iter().filter(|next| next.is_in_force(next_day));
+    let mut next_sets = sets.iter().filter(|next| {
+        next.is_in_force(next_day) && (next.kind == set.kind || level < SAME_KIND_LEVEL)
+    });
     next_sets.clone().any(|next| is_same_contract(set, next))
         || next_sets.any(|next| {
             next.starts == next_day

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::accounting::operate::LeaseHolder;
 use crate::command::{ActionOutcome, ActionRefusal, AllocationLine};
-use crate::id::{AllocationId, NodeId, PoolId, SetName, TenantId};
+use crate::id::{AllocationId, NodeId, PoolId, SetName, SiteName, TenantId};
 use crate::policy::FeaturePattern;
 use crate::replay::OldRule;
 use crate::units::Units;
@@ -67,11 +67,9 @@ impl Ledger {
         self.tenants.exceeded_caps.iter().copied().filter(|pool| self.permit_reserve(*pool) < 0)
     }
 
-    /// The longest autonomy that a cap's features have at the node's site.
-    pub(crate) fn permit_autonomy_ms(&self, node: NodeId, pool: PoolId) -> u64 {
-        let Some(site) = self.site_of(node) else { return 0 };
-        let at_home = self.capped_sets(pool).filter(|set| set.home.as_ref() == Some(site));
-        at_home.map(|set| set.autonomy_ms).max().unwrap_or(0)
+    /// The longest autonomy that a cap's features have at a site.
+    pub(crate) fn permit_autonomy_ms(&self, site: &SiteName, pool: PoolId) -> u64 {
+        self.capped_sets(pool).map(|set| set.autonomy_ms_at(site)).max().unwrap_or(0)
     }
 
     /// Gives a node permits for calls that already run, whatever the reserve.

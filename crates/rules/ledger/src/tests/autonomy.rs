@@ -8,12 +8,14 @@
 use leasehold_types::entitlement::LicenseSet;
 
 use super::outcomes::apply_action;
-use crate::command::{ActionOutcome, ActionRefusal, Command, CommandOutcome, Heartbeat};
+use crate::command::{
+    ActionOutcome, ActionRefusal, Announcement, Command, CommandOutcome, Heartbeat,
+};
 use crate::event::EventKind;
 use crate::id::{AllocationId, NodeId};
 use crate::testing::fixture::*;
 use crate::units::Units;
-use crate::{AllocationState, FrozenLease, Ledger, Placement};
+use crate::{AllocationState, FrozenLease, Ledger, Level, Placement};
 
 const LEASE_MS: u64 = 10_000;
 const AUTONOMY_MS: u64 = 60_000;
@@ -52,10 +54,76 @@ fn apply_next_heartbeat(ledger: &mut Ledger, view_version: u64) {
 
 /// Sets the autonomy of the set `eastern` by an operator's order.
 fn set_autonomy(ledger: &mut Ledger, autonomy_ms: u64) {
-    let set = "eastern".parse().unwrap();
+    apply_ok(ledger, &place_autonomy(ledger, "eastern", autonomy_ms));
+}
+
+fn place_autonomy(ledger: &Ledger, set: &str, autonomy_ms: u64) -> Command {
+    let set = set.parse().unwrap();
     let placement = Placement { autonomy_ms: Some(autonomy_ms), ..Placement::default() };
-    let after = ledger.placement_number(&set);
-    apply_ok(ledger, &as_order(Command::Place { set, after, placement }));
+    as_order(Command::Place { after: ledger.placement_number(&set), set, placement })
+}
+
+fn announce_role(ledger: &mut Ledger, grants_licenses: bool) {
+    let announcement = Announcement { grants_licenses, ..announcement("0.7.0") };
+    apply_ok(ledger, &Command::Announce { node: NodeId(1), announcement });
+}
+
+fn is_east_healthy(ledger: &Ledger) -> Option<bool> {
+    ledger.sites().find(|(name, _)| name.as_str() == "east").map(|(_, site)| site.is_healthy)
+}
+
+#[test]
+fn from_level_7_on_an_operator_can_give_a_set_without_a_home_an_autonomy_at_all_sites() {
+    let (mut ledger, _, floating) = ledger_with_autonomy();
+    let place = place_autonomy(&ledger, "all", AUTONOMY_MS);
+    set_level(&mut ledger, Level(6));
+    assert!(matches!(ledger.apply(&place), CommandOutcome::Refused(_)));
+    ledger.enter_level(Level(7));
+    apply_ok(&mut ledger, &place);
+    assert_eq!(ledger.configured_autonomy_ms(NodeId(2), SECOND_POOL), AUTONOMY_MS);
+    freeze_after_silence(&mut ledger, 1, LEASE_MS);
+    assert_eq!(allocation_state(&ledger, floating), AllocationState::Live);
+    // The backup sets must go on while the units are missing.
+    apply_ok(&mut ledger, &remove(NodeId(1)));
+    assert_eq!(is_east_healthy(&ledger), Some(false));
+    let powered_off = true;
+    let fence = Command::Fence { node: NodeId(1), epoch: newest_epoch(&ledger, 1), powered_off };
+    apply_ok(&mut ledger, &as_order(fence));
+    unfreeze_all(&mut ledger);
+    assert_eq!(is_east_healthy(&ledger), None);
+}
+
+#[test]
+fn level_7_does_not_revive_the_autonomy_of_a_set_that_has_lost_its_home() {
+    let (mut ledger, ..) = ledger_with_autonomy();
+    set_level(&mut ledger, Level(6));
+    set_autonomy(&mut ledger, AUTONOMY_MS);
+    let sets = || ["eastern", "all"].map(|name| production_set(name, &[("cpa", 10)])).to_vec();
+    apply_ok(&mut ledger, &install(2, sets()));
+    ledger.enter_level(Level(7));
+    apply_ok(&mut ledger, &install(3, sets()));
+    assert_eq!(ledger.configured_autonomy_ms(NodeId(1), FIRST_POOL), 0);
+}
+
+#[test]
+fn a_witness_has_no_autonomy_and_is_an_outage_only_while_it_has_units() {
+    let (mut ledger, autonomous, _) = ledger_with_autonomy();
+    apply_ok(&mut ledger, &admit(3, "east"));
+    open_next_lease(&mut ledger, 3, 3);
+    let stored_ms = |ledger: &Ledger| ledger.allocation(autonomous).unwrap().autonomy_ms;
+    announce_role(&mut ledger, false);
+    let version = ledger.version();
+    apply_next_heartbeat(&mut ledger, version);
+    assert_eq!(stored_ms(&ledger), 0);
+
+    let mut failed = ledger.clone();
+    freeze(&mut failed, 1);
+    assert_eq!(is_east_healthy(&failed), Some(false));
+    unfreeze_all(&mut failed);
+    assert_eq!(is_east_healthy(&failed), Some(true));
+
+    announce_role(&mut ledger, true);
+    assert_eq!(stored_ms(&ledger), AUTONOMY_MS);
 }
 
 #[test]

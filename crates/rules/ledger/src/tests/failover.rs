@@ -593,7 +593,7 @@ fn each_wrong_placement_is_refused_with_its_reason() {
         ),
         (
             &all,
-            Placement { autonomy_ms: Some(60_000), ..unset() },
+            Placement { autonomy_ms: Some(crate::UNLIMITED_AUTONOMY_MS), ..unset() },
             PlacementError::AutonomyWithoutHome,
         ),
         (
@@ -612,4 +612,21 @@ fn each_wrong_placement_is_refused_with_its_reason() {
         let refusal = CommandRefusal::InvalidPlacement { set: set.clone(), flaw };
         assert_eq!(apply_placement(&mut ledger, set, placement), CommandOutcome::Refused(refusal));
     }
+}
+
+#[test]
+fn a_later_end_extends_a_drain_and_undoes_no_stand_down() {
+    let spare = backup_for("east", production_set("spare", &[("cpa", 5)]));
+    let mut ledger = bootstrapped_ledger(&[(1, "east"), (2, "west")], vec![spare]);
+    open_next_lease(&mut ledger, 1, 1);
+    open_next_lease(&mut ledger, 2, 2);
+    let drain = |ms| as_order(Command::DrainSite { site: site("east"), for_ms: Some(ms) });
+    let set: SetName = "spare".parse().unwrap();
+    apply_ok(&mut ledger, &drain(20_000));
+    apply_ok(&mut ledger, &as_order(Command::StandDown { set: set.clone() }));
+    assert!(matches!(ledger.apply(&drain(10_000)), CommandOutcome::Refused(_)));
+    apply_ok(&mut ledger, &drain(60_000));
+    advance_clock(&mut ledger, 30_000);
+    assert!(ledger.sites().any(|(_, site)| site.is_drained()));
+    assert_eq!(ledger.sets().get(&set).unwrap().state, SetState::Standby);
 }

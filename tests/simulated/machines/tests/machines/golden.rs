@@ -64,6 +64,7 @@ fn each_format_level_keeps_its_bytes_and_the_result_of_its_log() {
     assert_matches_golden(4, &history_of_level_4());
     assert_matches_golden(5, &history_of_level_5());
     assert_matches_golden(6, &history_of_level_6());
+    assert_matches_golden(7, &history_of_level_7());
 }
 
 fn assert_matches_golden(level: u32, commands: &[Command]) {
@@ -462,6 +463,26 @@ fn history_of_level_6() -> Vec<Command> {
         by_operator(Command::SetTwoSites(TwoSites::FailOver { production, standby })),
         Command::SetMorning { day: "2029-01-01".parse().unwrap() },
     ]);
+    commands
+}
+
+/// A set without a home gets an autonomy, and the node that holds its units becomes a witness.
+fn history_of_level_7() -> Vec<Command> {
+    let mut commands =
+        bootstrap_commands([(HOLDER, "east"), (NodeId(2), "west"), (NodeId(3), "west")]);
+    let announce = |node, grants_licenses| {
+        let announcement = Announcement { level: Level(7), grants_licenses, ..announcement() };
+        Command::Announce { node, announcement }
+    };
+    let placement = Placement { autonomy_ms: Some(900_000), ..Placement::default() };
+    commands.extend([1, 2, 3].map(|node| announce(NodeId(node), true)));
+    commands.extend([
+        Command::RaiseLevel { from: Level(1), to: Level(7) },
+        by_operator(Command::Place { set: "all".parse().unwrap(), after: 0, placement }),
+        open(HOLDER, 8, 0, None),
+    ]);
+    let Epoch(epoch) = replay(&commands).view(HOLDER).newest_epoch;
+    commands.extend([operate(HOLDER, epoch, 1, vec![draw(PoolId(1), 5)]), announce(HOLDER, false)]);
     commands
 }
 
