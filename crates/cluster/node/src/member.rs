@@ -155,6 +155,7 @@ impl Member {
             processes,
             change_lock: Arc::default(),
             is_stopping: Arc::default(),
+            skipped_successors: Arc::default(),
             restart: CancellationToken::new(),
         };
         (Self { consensus, grantor, membership, context }, tasks)

@@ -5,6 +5,7 @@
 use std::ops::Range;
 use std::str::FromStr;
 
+use crate::cuts::CutBug;
 use crate::disks::DiskBug;
 use crate::formation::FormationBug;
 use crate::history::run;
@@ -45,6 +46,8 @@ pub enum InjectedBug {
     Formation(FormationBug),
     /// A bug that only a history with bad disks shows.
     Disk(DiskBug),
+    /// A bug that only a history with a cut line shows.
+    Cut(CutBug),
 }
 
 /// The simulator catches every bug within this many seeds.
@@ -53,7 +56,7 @@ pub const MAX_SEARCHED_SEEDS: u64 = 500;
 impl InjectedBug {
     /// Each bug with its name on the command line, and a seed that catches it, so that the tests
     /// need not search for one.
-    pub const ALL: [(&'static str, InjectedBug, u64); 33] = [
+    pub const ALL: [(&'static str, InjectedBug, u64); 35] = [
         ("acknowledges-before-sync", Self::AcknowledgesBeforeSync, 0),
         ("refused-join-votes", Self::RefusedJoinVotes, 176),
         ("init-after-join", Self::InitAfterJoin, 0),
@@ -91,6 +94,8 @@ impl InjectedBug {
         ("failed-leader-keeps-sending", Self::Disk(DiskBug::FailedLeaderKeepsSending), 0),
         ("votes-time-out-early", Self::Disk(DiskBug::VotesTimeOutEarly), 1),
         ("heartbeats-time-out-early", Self::Disk(DiskBug::HeartbeatsTimeOutEarly), 2),
+        ("leader-ignores-reach", Self::Cut(CutBug::LeaderIgnoresReach), 1),
+        ("no-relay", Self::Cut(CutBug::NoRelay), 0),
     ];
 
     /// The first of `seeds` that shows the bug, and the invariant that it violates.

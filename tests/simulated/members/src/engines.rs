@@ -4,7 +4,7 @@
 //! *grantor* (the license service) of any running node, and use a grant until it expires by their
 //! own clock. The fleet adds up the units in use, and records a violation if they exceed the
 //! entitlement. No partition cuts engines off, so that every grantor which could grant something
-//! wrongly is asked.
+//! wrongly is asked. Only a cut line does.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -62,6 +62,10 @@ struct FleetState {
     lost_calls: u64,
     units_per_checkout: u64,
     retries_in_turn: bool,
+    /// The engines stand beside these processes in turn, and share their cut lines.
+    neighbors: Vec<u64>,
+    /// The denials by nodes that have lost their lease.
+    leaderless_denials: u64,
     /// Describes the first time that engines held more units than are entitled.
     over_issue: Option<String>,
     /// The newest process that has denied a receipt as not authentic; 0 if none has.
@@ -109,6 +113,8 @@ impl EngineFleet {
             lost_calls: 0,
             units_per_checkout: UNITS_PER_CHECKOUT,
             retries_in_turn: false,
+            neighbors: Vec::new(),
+            leaderless_denials: 0,
             over_issue: None,
             last_rejecting_process: 0,
             overstay,
@@ -151,6 +157,20 @@ impl EngineFleet {
     /// picks at random would not come back to the node that has its units by now.
     pub(crate) fn retry_in_turn(&self) {
         self.lock().retries_in_turn = true;
+    }
+
+    pub(crate) fn place_beside(&self, processes: Vec<u64>) {
+        self.lock().neighbors = processes;
+    }
+
+    pub(crate) fn take_leaderless_denials(&self) -> u64 {
+        std::mem::take(&mut self.lock().leaderless_denials)
+    }
+
+    fn is_cut_off(&self, engine: u64, process: u64) -> bool {
+        let engine = usize::try_from(engine).unwrap_or_default();
+        let neighbor = self.lock().neighbors.iter().cycle().nth(engine).copied();
+        neighbor.is_some_and(|neighbor| self.network.is_cut(neighbor, process))
     }
 
     pub(crate) fn last_process_that_rejected_a_receipt(&self) -> u64 {
@@ -314,7 +334,8 @@ impl FleetEngine {
         let sent_at = Instant::now();
         let GrantorEndpoint { process, handle, clock } = self.grantor.clone()?;
         let network = &self.fleet.network;
-        if !network.transmit_engine_message().await || !network.is_running(process) {
+        let arrives = network.transmit_engine_message().await;
+        if !arrives || !network.is_running(process) || self.fleet.is_cut_off(self.number, process) {
             return None;
         }
         let responses = timeout(RESPONSE_TIMEOUT, send(handle)).await.ok()??;
@@ -332,6 +353,10 @@ impl FleetEngine {
             GrantorResponse::Denied(denial) if denial.reason == DenialKind::ReceiptInvalid => {
                 let mut fleet = self.fleet.lock();
                 fleet.last_rejecting_process = fleet.last_rejecting_process.max(process);
+                return None;
+            }
+            GrantorResponse::Denied(denial) if denial.reason == DenialKind::CutOff => {
+                self.fleet.lock().leaderless_denials += 1;
                 return None;
             }
             GrantorResponse::Accepted

@@ -14,7 +14,7 @@ use crate::recovery::{RecoveryBug, wrong_commands};
 use crate::rng::SeededRng;
 use crate::trace::HistoryTrace;
 use crate::world::{FaultCounts, MembersWorld};
-use crate::{disks, formation, recovery};
+use crate::{cuts, disks, formation, recovery};
 
 /// The result of a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,6 +53,7 @@ pub fn run(seed: u64, bug: Option<InjectedBug>, is_printed: bool) -> anyhow::Res
         Some(InjectedBug::Recovery(_)) => run_recovery(seed, bug, is_printed),
         Some(InjectedBug::Formation(_)) => run_formation(seed, bug, is_printed),
         Some(InjectedBug::Disk(_)) => run_disks(seed, bug, is_printed),
+        Some(InjectedBug::Cut(_)) => run_cuts(seed, bug, is_printed),
         Some(_) | None => simulate(seed, bug, is_printed, run_history),
     }
 }
@@ -109,6 +110,18 @@ pub fn run_disks(
     is_printed: bool,
 ) -> anyhow::Result<HistoryReport> {
     simulate(seed, bug, is_printed, async |world| Box::pin(disks::run_history(world, seed)).await)
+}
+
+/// Runs the history of `seed` in which the line between two sites is cut.
+///
+/// # Errors
+/// The first invariant that was violated.
+pub fn run_cuts(
+    seed: u64,
+    bug: Option<InjectedBug>,
+    is_printed: bool,
+) -> anyhow::Result<HistoryReport> {
+    simulate(seed, bug, is_printed, async |world| Box::pin(cuts::run_history(world, seed)).await)
 }
 
 /// Runs the history of `seed` in which one of two voters leads in the middle of its own removal.

@@ -21,11 +21,13 @@
 //! Other histories lose their quorum, and are recovered: see `recovery`. In a third kind, the nodes
 //! form their cluster from a list, and replace members that lost their disks: see `formation`.
 //! In a fourth, disks are slow, hang or fail: see `disks`. In a fifth, an operator gives wrong commands.
+//! In a sixth, the line between two sites is cut: see `cuts`.
 //!
 //! All clocks are equal here. `tests/simulated/sim` simulates wrong clocks, with a model of consensus.
 
 mod bug;
 mod checks;
+mod cuts;
 mod disks;
 mod engines;
 mod formation;
@@ -43,10 +45,11 @@ mod upgrades;
 mod world;
 
 pub use bug::{InjectedBug, MAX_SEARCHED_SEEDS};
+pub use cuts::CutBug;
 pub use disks::DiskBug;
 pub use formation::FormationBug;
 pub use history::{
-    HistoryReport, run, run_disks, run_formation, run_recovery, run_removed_leader,
+    HistoryReport, run, run_cuts, run_disks, run_formation, run_recovery, run_removed_leader,
     run_wrong_commands,
 };
 pub use recovery::RecoveryBug;

@@ -97,7 +97,8 @@ impl MembersWorld {
                 | InjectedBug::OldBuildAnnouncesNewLevel
                 | InjectedBug::Recovery(_)
                 | InjectedBug::Formation(_)
-                | InjectedBug::Disk(_),
+                | InjectedBug::Disk(_)
+                | InjectedBug::Cut(_),
             ) => Ok(()),
             Some(InjectedBug::MemberSkipsJoin) => self.lose_admission().await,
             Some(InjectedBug::DuplicateProcessesFight) => self.run_duplicate_process().await,

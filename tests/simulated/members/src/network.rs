@@ -54,6 +54,8 @@ struct NetworkState {
     forged_descriptions: BTreeMap<String, DescribeResponse>,
     /// One side of a partition. These processes can reach only each other.
     partitioned: BTreeSet<u64>,
+    /// The pairs of processes of which the first can't call the second.
+    cut_lines: BTreeSet<(u64, u64)>,
     /// Whether losses and duplicates are switched off. Messages are still delayed.
     is_reliable: bool,
     /// Whether the Raft core of any process has failed.
@@ -104,6 +106,7 @@ impl MemoryNetwork {
             forged_callback: None,
             forged_descriptions: BTreeMap::new(),
             partitioned: BTreeSet::new(),
+            cut_lines: BTreeSet::new(),
             is_reliable: false,
             has_raft_failed: false,
             shutdown_time: Duration::ZERO,
@@ -241,6 +244,14 @@ impl MemoryNetwork {
 
     pub(crate) fn partition(&self, group: BTreeSet<u64>) {
         self.lock().partitioned = group;
+    }
+
+    pub(crate) fn cut_lines(&self, pairs: BTreeSet<(u64, u64)>) {
+        self.lock().cut_lines = pairs;
+    }
+
+    pub(crate) fn is_cut(&self, from: u64, to: u64) -> bool {
+        self.lock().cut_lines.contains(&(from, to))
     }
 
     /// From now on, every message arrives soon, and once.
@@ -396,7 +407,8 @@ impl NetworkState {
     ) -> Option<(u64, PeerGrpcChannel)> {
         let former = self.former_listeners.get(address).filter(|_| !is_new_connection);
         let listener = former.or_else(|| self.listening.get(address));
-        listener.filter(|(to, _)| self.can_reach(from, *to)).cloned()
+        let is_open = |to| self.can_reach(from, to) && !self.cut_lines.contains(&(from, to));
+        listener.filter(|(to, _)| is_open(*to)).cloned()
     }
 
     fn can_reach(&self, from: u64, to: u64) -> bool {

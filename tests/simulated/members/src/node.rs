@@ -19,6 +19,7 @@ use leasehold_consensus::{
 use leasehold_grantor::GrantorConfig;
 use leasehold_history::calendar::Calendar;
 use leasehold_leader::recovery::Seal;
+use leasehold_ledger::command::Announcement;
 use leasehold_ledger::id::{Incarnation, NodeId, ProcessId};
 use leasehold_node::actors::grantor::GrantorIdentity;
 use leasehold_node::formation::Formation;
@@ -138,6 +139,10 @@ impl MemoryDirectory {
             cluster_section: None,
             metadata,
         }
+    }
+
+    pub(crate) fn is_witness(&self) -> bool {
+        self.site == "witness"
     }
 
     pub(crate) fn membership_state(&self) -> MembershipState {
@@ -419,7 +424,7 @@ impl MemberProcess {
         let (process, recorder) = (process_id(number), directory.clone());
         let identity = GrantorIdentity {
             config: GrantorConfig { node, site: peer.site.clone(), max_units_per_client: None },
-            is_witness: false,
+            is_witness: directory.is_witness(),
             process,
             former_processes: directory.register_process(number),
             // No history changes the timings, so those in the backup are enough.
@@ -444,12 +449,16 @@ impl MemberProcess {
             formation: section.map(|section| Formation::new(&section.members, &[vendor_key()])),
         });
         let directory = directory.clone();
+        let announcement = Announcement {
+            grants_licenses: !directory.is_witness(),
+            ..build.announcement(process)
+        };
         let stop = CancellationToken::new();
         tokio::spawn(tasks.proposals.run(stop.clone()));
         tokio::spawn(tasks.allocator.run(stop.clone()));
         tokio::spawn(tasks.grantor.run(stop.clone()));
         tokio::spawn(member.membership.clone().run(stop.clone()));
-        tokio::spawn(member.announcer(build.announcement(process)).run(stop.clone()));
+        tokio::spawn(member.announcer(announcement).run(stop.clone()));
         if let Some(formation) = member.formation_task(timings()) {
             tokio::spawn(formation.run(stop.clone()));
         }

@@ -62,8 +62,8 @@ pub(crate) struct MembersWorld {
     pub(crate) fixed_build: Option<SoftwareVersion>,
     /// The timings with which `found` bootstraps the cluster.
     pub(crate) timings: Timings,
-    /// Whether the nodes from the third on are at another site.
-    pub(crate) has_two_sites: bool,
+    /// The site of each node, in the order of their ids. The last one holds for all further nodes.
+    pub(crate) sites: &'static [&'static str],
     /// The number of the newest process. Each start of a node takes a new number.
     last_process: u64,
     /// The number of the newest marker write (see `marker_write`).
@@ -115,7 +115,7 @@ impl MembersWorld {
             bug,
             fixed_build: None,
             timings: timings(),
-            has_two_sites: false,
+            sites: &["east"],
             last_process: 0,
             last_write: 0,
             faults: FaultCounts::new(),
@@ -247,9 +247,7 @@ impl MembersWorld {
         let id = self.next_id;
         self.next_id += 1;
         let mut directory = self.empty_directory();
-        if self.has_two_sites && id > 2 {
-            directory.site = "west";
-        }
+        directory.site = (1..=id).zip(self.sites).last().context("the history has no site")?.1;
         directory.keeps_generation = self.recovery_bug() == Some(RecoveryBug::KeepsGeneration);
         let build = self.fixed_build.unwrap_or(SoftwareVersion::old(self.bug));
         self.nodes.insert(id, MemberNode::new(id, directory, build));
@@ -289,7 +287,7 @@ impl MembersWorld {
             self.trace.record(format_args!("node {id} does not start: {error}"));
             return Ok(());
         }
-        if let Some(process) = &node.process {
+        if let Some(process) = node.process.as_ref().filter(|_| !node.directory.is_witness()) {
             self.engines.add_grantor(process.grantor_endpoint());
         }
         Ok(())

@@ -8,7 +8,7 @@
 use std::{panic, thread};
 
 use leasehold_members_sim::{
-    InjectedBug, MAX_SEARCHED_SEEDS, run, run_disks, run_formation, run_recovery,
+    InjectedBug, MAX_SEARCHED_SEEDS, run, run_cuts, run_disks, run_formation, run_recovery,
     run_removed_leader, run_wrong_commands,
 };
 
@@ -61,6 +61,14 @@ fn wrong_commands_grant_no_unit_twice_and_end_no_quorum() {
 fn no_call_is_lost_if_disks_are_slow_hang_or_fail() {
     for seed in (0..12).chain([115, 505, 937]) {
         run_disks(seed, None, false).unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
+    }
+}
+
+/// A witness with the line cut in both directions, and three sites with it cut in one.
+#[test]
+fn a_cut_line_ends_no_lease_and_no_call() {
+    for seed in [0, 3] {
+        run_cuts(seed, None, false).unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
     }
 }
 

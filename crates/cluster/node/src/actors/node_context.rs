@@ -473,8 +473,12 @@ impl NodeContext {
         let is_local = node == self.node;
         match kind {
             PeerCallKind::HandOver => {
+                let leader =
+                    self.consensus.leadership().borrow().leader.as_ref().map(|(id, _)| *id);
                 let answers = if is_local {
                     self.grantor.hand_over(receipts, self.node).await.ok()
+                } else if let Some(leader) = leader.filter(|id| ![node, self.node].contains(id)) {
+                    Box::pin(self.peers.hand_over_or_relay(node, leader, receipts)).await
                 } else {
                     ok_or_log(self.peers.hand_over(node, receipts).await)
                 };

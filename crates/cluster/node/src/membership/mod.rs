@@ -1,6 +1,6 @@
 //! Cluster membership. This file has the join protocol. The submodules have the leader's side of
 //! all changes (`change`), their routing (`forward`), background repair (`reconcile`),
-//! leadership transfer (`succession`), members that lost their disk (`replacement`), the records
+//! leadership transfer (`succession`), its use at a cut line (`reach`), members that lost their disk (`replacement`), the records
 //! that a leaving node passes on (`hand_over`), a new name or address (`configuration`), how a node
 //! learns of its removal (`survey`), and its last request (`leave`).
 //!
@@ -28,6 +28,7 @@ mod configuration;
 mod forward;
 mod hand_over;
 mod leave;
+mod reach;
 mod reconcile;
 mod replacement;
 mod succession;
@@ -85,6 +86,8 @@ pub struct Membership {
     pub(crate) change_lock: Arc<Mutex<()>>,
     /// Set when this node is being stopped, so that it is not made the leader.
     pub(crate) is_stopping: Arc<AtomicBool>,
+    /// The voters that reached fewer members than this leader, and until when they are not asked again.
+    pub(crate) skipped_successors: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
     /// Cancelled when a step of a recovery is on the disk, and needs a new process.
     pub(crate) restart: CancellationToken,
 }

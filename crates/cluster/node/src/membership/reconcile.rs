@@ -13,6 +13,7 @@ use leasehold_ledger::command::{Command, MemberChange};
 use leasehold_ledger::id::NodeId;
 
 use super::change::{has_caught_up, with_change_timeout};
+use super::succession::ReachNeed;
 use super::{Membership, MembershipError, unavailable};
 use crate::random::random;
 use crate::recovery::Survivor;
@@ -33,6 +34,7 @@ impl Membership {
         tokio::select! {
             biased;
             ended = self.reconcile(stop) => ended,
+            never = Box::pin(self.keep_best_connected_leader()) => match never {},
             never = self.keep_surveying() => match never {},
             never = self.publish_configuration() => match never {},
         }
@@ -99,7 +101,9 @@ impl Membership {
         if !diverged.contains(&self.node) {
             return;
         }
-        let Some(successor) = self.choose_successor(|node| !diverged.contains(&node)).await else {
+        let Some(successor) =
+            self.choose_successor(ReachNeed::Nothing, |node| !diverged.contains(&node)).await
+        else {
             return;
         };
         tracing::error!(
@@ -121,7 +125,7 @@ impl Membership {
             self.consensus.read(|replica| replica.divergence_detector.diverged_nodes(self.node));
         let may_lead =
             |node| faster.contains(&node) && !diverged.contains(&node) && !self.is_witness(node);
-        let Some(successor) = self.choose_successor(may_lead).await else { return };
+        let Some(successor) = self.choose_successor(ReachNeed::All, may_lead).await else { return };
         tracing::warn!(%successor, "this node leads, but its data disk is slow: it hands over leadership");
         self.step_down_for(successor).await;
     }
@@ -132,7 +136,9 @@ impl Membership {
         if !self.is_removed(self.node) {
             return;
         }
-        let Some(successor) = self.choose_successor(|_| true).await else { return };
+        let Some(successor) = self.choose_successor(ReachNeed::Nothing, |_| true).await else {
+            return;
+        };
         tracing::info!(%successor, "this node leads, but is being removed: it hands over leadership");
         self.step_down_for(successor).await;
     }
@@ -152,7 +158,7 @@ impl Membership {
                     && !replica.divergence_detector.diverged_nodes(self.node).contains(&node)
             }) && !self.is_witness(node)
         };
-        let Some(successor) = self.choose_successor(may_lead).await else { return };
+        let Some(successor) = self.choose_successor(ReachNeed::All, may_lead).await else { return };
         tracing::info!(%successor, "this node leads, but is a witness: it hands over leadership");
         self.step_down_for(successor).await;
     }
@@ -182,7 +188,7 @@ impl Membership {
         }
         let may_try =
             |node| self.consensus.read(|replica| replica.ledger.is_report_backoff_over(node));
-        let Some(successor) = self.choose_successor(may_try).await else { return };
+        let Some(successor) = self.choose_successor(ReachNeed::All, may_try).await else { return };
         tracing::warn!(
             %successor,
             "this node leads and can't reach the vendor: it hands over leadership, so that another \
@@ -191,7 +197,7 @@ impl Membership {
         self.step_down_for(successor).await;
     }
 
-    async fn step_down_for(&self, successor: NodeId) {
+    pub(super) async fn step_down_for(&self, successor: NodeId) {
         if let Err(error) = self.consensus.transfer_leader(successor).await {
             tracing::debug!(%error, "leadership was not handed over");
         }

@@ -47,7 +47,7 @@ use crate::fanout::running_calls::{CallQuery, ClusterCalls};
 
 /// For receipts that are sent to another node. To transfer a checkout, that node needs a commit. An
 /// engine waits for its renewal meanwhile.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(700);
+pub(super) const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(700);
 /// For a request to return idle units: one round trip. The node answers from memory, and a checkout
 /// elsewhere waits for the units.
 const RECALL_TIMEOUT: Duration = Duration::from_millis(300);
@@ -57,8 +57,8 @@ const NODE_REPORTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// For a node's usage journal. The node may first wait for the commit that adds its usage to the
 /// totals.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(2);
-/// For [`Peers::probe`]: one round trip. A leader that is being stopped waits for it.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// For a probe: one or two round trips. A leader that is being stopped waits for it.
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// For a poll of the activity log, which is repeated every two seconds.
 const ACTIVITY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// For operators' fan-out queries. An operator waits, and is told which nodes did not answer.
@@ -457,7 +457,7 @@ impl Peers {
         // response says in `leaves` whether the node is being stopped.
         let build_request = |_| Ok(wire::CallBackRequest::default());
         let send = async |request| Ok(!membership.call_back(request).await?.get_ref().leaves);
-        self.call(node, PROBE_TIMEOUT, build_request, send).await
+        self.call(node, self.probe_timeout(), build_request, send).await
     }
 
     /// Whether a node is in contact with a leader, or leads a quorum itself.
@@ -499,14 +499,17 @@ impl Peers {
         Ok(client.max_decoding_message_size(MAX_RESPONSE_BYTES))
     }
 
-    fn membership_client(
+    pub(super) fn membership_client(
         &self,
         node: NodeId,
     ) -> Result<MembershipClient<PeerGrpcChannel>, PeerError> {
         self.channel(node, PeerLane::General).map(MembershipClient::new)
     }
 
-    fn grantor_client(&self, node: NodeId) -> Result<DeskClient<PeerGrpcChannel>, PeerError> {
+    pub(super) fn grantor_client(
+        &self,
+        node: NodeId,
+    ) -> Result<DeskClient<PeerGrpcChannel>, PeerError> {
         self.channel(node, PeerLane::General).map(DeskClient::new)
     }
 

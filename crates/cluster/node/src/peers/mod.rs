@@ -16,6 +16,7 @@
 mod client;
 mod connect;
 mod copies;
+mod cut_lines;
 mod deadline;
 mod describe;
 mod error;

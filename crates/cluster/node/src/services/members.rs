@@ -103,6 +103,26 @@ impl MembershipRpc for MembershipService {
         Ok(Response::new(self.membership.answer_call_back(request.get_ref())))
     }
 
+    async fn probe_back(
+        &self,
+        request: Request<wire::ProbeBackRequest>,
+    ) -> Result<Response<wire::ProbeBackResponse>, Status> {
+        let from =
+            self.peers.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let probe = self.peers.context.peers.probe(from).await;
+        probe.map_err(|error| Status::unavailable(error.to_string()))?;
+        Ok(Response::new(wire::ProbeBackResponse {}))
+    }
+
+    async fn reach(
+        &self,
+        request: Request<wire::ReachRequest>,
+    ) -> Result<Response<wire::ReachResponse>, Status> {
+        self.peers.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let reached = self.membership.reached_members().await;
+        Ok(Response::new(wire::ReachResponse { node_ids: reached.iter().map(|id| id.0).collect() }))
+    }
+
     async fn change(
         &self,
         request: Request<wire::ChangeRequest>,

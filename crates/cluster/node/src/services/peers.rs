@@ -167,6 +167,24 @@ impl Desk for PeerService {
         Ok(Response::new(wire::HandOverResponse { payload: encode(&answers)? }))
     }
 
+    /// The holder hands its checkouts over. Any other node passes the sender's own request on to it.
+    async fn relay_hand_over(
+        &self,
+        request: Request<wire::RelayHandOverRequest>,
+    ) -> Result<Response<wire::RelayHandOverResponse>, Status> {
+        let from = self.verify_sender(request.get_ref().header.as_ref(), request.extensions())?;
+        let wire::RelayHandOverRequest { receipts, holder, to_node, .. } = request.into_inner();
+        let (receipts, holder) = (require_receipt_limit(receipts)?, NodeId(holder));
+        let answers = if holder == self.context.node {
+            let handed = self.context.grantor.hand_over(receipts, NodeId(to_node)).await;
+            handed.map_err(ask_error_to_status)?
+        } else {
+            let relayed = self.context.peers.relay_hand_over(holder, holder, from, receipts).await;
+            relayed.map_err(|error| Status::unavailable(error.to_string()))?
+        };
+        Ok(Response::new(wire::RelayHandOverResponse { payload: encode(&answers)? }))
+    }
+
     /// Ends checkouts that engines have checked in at the sender.
     async fn pass_checkin(
         &self,

@@ -1,6 +1,6 @@
 //! The command line of the members simulator, for `make sim T=members`. A *history* is the
 //! deterministic run of a cluster under faults. Each seed has five: `random` faults, a `recovery`,
-//! the `formation` of a cluster from a list of members, bad `disks`, and `wrong-commands`.
+//! the `formation` of a cluster from a list of members, bad `disks`, `cuts` of a line, and `wrong-commands`.
 //! `--only KIND` runs one.
 //!
 //! `--seeds A..B` runs many histories, and `--seed N --trace` runs one and prints every event.
@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use leasehold_members_sim::{
-    FaultCounts, HistoryReport, InjectedBug, MAX_SEARCHED_SEEDS, run, run_disks, run_formation,
-    run_recovery, run_wrong_commands,
+    FaultCounts, HistoryReport, InjectedBug, MAX_SEARCHED_SEEDS, run, run_cuts, run_disks,
+    run_formation, run_recovery, run_wrong_commands,
 };
 use leasehold_results::{LayerResults, MutationResult};
 
@@ -35,18 +35,19 @@ struct HistoryTotals {
 type RunHistory = fn(u64, Option<InjectedBug>, bool) -> anyhow::Result<HistoryReport>;
 
 /// The kinds of histories, by their names on the command line.
-const KINDS: [(&str, RunHistory); 5] = [
+const KINDS: [(&str, RunHistory); 6] = [
     ("random", run),
     ("recovery", run_recovery),
     ("formation", run_formation),
     ("disks", run_disks),
+    ("cuts", run_cuts),
     ("wrong-commands", run_wrong_commands),
 ];
 
 /// After this many failures, the remaining seeds are not run.
 const MAX_FAILURES: u64 = 20;
 
-const CHECKS: [&str; 11] = [
+const CHECKS: [&str; 12] = [
     "all nodes of a generation apply the same entries, and their ledgers have one digest, after \
      each step",
     "no write that was acknowledged to a client is lost, at the end",
@@ -66,6 +67,8 @@ const CHECKS: [&str; 11] = [
      its name was not replaced in the last ten minutes, every 100 ms",
     "with slow, hanging or failing disks, a working node leads in time and keeps leading, and no \
      running call is lost",
+    "with a cut line between two of three sites, the third leads within 3 s, no lease ends, no call is lost, and \
+     the leader changes at most twice",
 ];
 
 const NOT_COVERED: [&str; 2] = [
@@ -100,7 +103,7 @@ fn main() -> anyhow::Result<()> {
                 kinds.retain(|(name, _)| *name == kind);
                 ensure!(
                     !kinds.is_empty(),
-                    "expected --only random, recovery, formation, disks or wrong-commands"
+                    "expected --only random, recovery, formation, disks, cuts or wrong-commands"
                 );
             }
             "--trace" => is_printed = true,

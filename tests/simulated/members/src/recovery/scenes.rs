@@ -146,7 +146,7 @@ impl MembersWorld {
         has_set_per_site: bool,
     ) -> anyhow::Result<()> {
         self.fixed_build = Some(build);
-        self.has_two_sites = true;
+        self.sites = &["east", "east", "west"];
         self.network.stop_faults();
         self.found(if has_set_per_site { install_by_site } else { install_command }).await?;
         self.grow_to(size).await?;
