@@ -92,10 +92,11 @@ impl ProposalsHandle {
             return Ok(refusals);
         }
         let bytes = encoded_len(&commands);
+        // Heartbeats may be followed by small commands, such as the suspicion of a node with a slow disk.
         let is_lease = |command: &Command| {
             matches!(command, Command::OpenLease { .. } | Command::Heartbeat { .. })
         };
-        let (kind, mailbox) = if commands.iter().all(is_lease) {
+        let (kind, mailbox) = if commands.first().is_some_and(is_lease) {
             (ProposalKind::Lease, &self.leases)
         } else {
             (ProposalKind::Bulk, &self.bulk)

@@ -125,8 +125,9 @@ impl Flusher {
         }
         match durable.save(&self.directory) {
             Ok(()) => durable,
-            // Out of file descriptors, which is no disk failure. The older tail is still a valid
+            // No new file can be made, but the log may still have room. The older tail is still a valid
             // lower bound, and the mark, whose file is open, has the newest value.
+            Err(StorageError::DiskFull { .. }) => in_tail_file,
             Err(error) if error.is_out_of_files() => in_tail_file,
             Err(error) => {
                 self.health.record_failure(error);

@@ -6,7 +6,7 @@
 //! each write has a sequence number, and three places record how far writes were synced:
 //!
 //! 1. The *tail*, in the file `durable-tail`. It is synced, but may be [`SAVE_INTERVAL`] behind the
-//!    log, or more while the disk is slow or no file can be opened. It is never ahead.
+//!    log, or more while the disk is slow or no file can be made. It is never ahead.
 //! 2. The write-ahead log itself: each write carries the number of the last synced one (see
 //!    [`WriteNumbers`]). This covers all but the very last fsync, which has no later record.
 //! 3. The *mark*, in the file `durable-mark`. It is overwritten after each fsync, but never synced

@@ -158,8 +158,8 @@ impl Node {
     ) -> Result<Self, StartError> {
         // Binding comes before anything is written: if a port is in use, the disk stays as it is.
         let (listeners, certificates, connector) = Listeners::bind(&mut config)?;
-        // As long as an election takes, but enough for TCP to repeat a packet twice.
-        let ack_timeout = Duration::from_millis(config.timings.election_max_ms.max(500) * 2);
+        // Callers wait for a new connection. A second is enough for TCP to repeat a packet.
+        let ack_timeout = Duration::from_millis(config.timings.election_max_ms.max(1_000));
         let dialer = Dialer::Network(connector.clone().with_ack_timeout(ack_timeout));
         let opened = open_state(&config, &mode, dialer, &listeners).await?;
         let OpenedState { member_parts, directory, announcement } = opened;

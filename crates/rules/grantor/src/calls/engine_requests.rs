@@ -39,6 +39,10 @@ use crate::tenants::reserved_parts::{PoolReach, PoolScope};
 /// The longest time that a request with `wait_ms` = 0 stays queued while the node asks the leader
 /// for units. Phone callers notice a pause of more than half a second.
 const NO_WAIT_TIMEOUT_MS: u64 = 450;
+/// On slow disks it stays longer. Another node's idle unit needs three commits, and the first may wait for one.
+const COMMITS_PER_RECALL: u64 = 4;
+/// SDKs wait 2 s for an answer.
+const SLOW_NO_WAIT_TIMEOUT_MS: u64 = 1_500;
 /// While another site has more units, a request waits only for idle units that are on their way here.
 const REFERRED_TIMEOUT_MS: u64 = 2_000;
 
@@ -123,7 +127,15 @@ impl Grantor {
             // An isolated grantor queues no requests, because other sites may have free units now.
             return Err(DenialKind::CutOff.into());
         }
-        let waiter = new_waiter(&self.catalog, now, item, origin, scope, ticket);
+        let waiter = new_waiter(
+            &self.catalog,
+            self.pools.operations.commit_ms(),
+            now,
+            item,
+            origin,
+            scope,
+            ticket,
+        );
         self.enqueue(now, item, waiter, has_permits);
         Ok(())
     }
@@ -285,6 +297,7 @@ fn origin_of(
 
 fn new_waiter(
     catalog: &CatalogCache,
+    commit_ms: u64,
     now: Now,
     item: &CheckoutItem,
     origin: CheckoutOrigin,
@@ -294,7 +307,9 @@ fn new_waiter(
     // Even a no-wait request waits briefly, so that the leader can supply free units.
     let is_referred = scope.may_refer || refers_any(catalog, &item.lines);
     let wanted_ms = if is_referred { item.wait_ms.min(REFERRED_TIMEOUT_MS) } else { item.wait_ms };
-    let wait_ms = wanted_ms.clamp(NO_WAIT_TIMEOUT_MS, WAIT_MS_MAX).min(max_wait_ms(catalog));
+    let least_ms =
+        (COMMITS_PER_RECALL * commit_ms).clamp(NO_WAIT_TIMEOUT_MS, SLOW_NO_WAIT_TIMEOUT_MS);
+    let wait_ms = wanted_ms.clamp(least_ms, WAIT_MS_MAX).min(max_wait_ms(catalog));
     Waiter {
         kind: WaiterKind::NewCheckout(origin),
         lines: item.lines.clone(),
