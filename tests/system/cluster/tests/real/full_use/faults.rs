@@ -1,4 +1,4 @@
-//! The faults of the scenes. Node 1 leads at first, and is in east. So is node 2, if east has two.
+//! The faults of the scenes. Node 1 leads at first, unless west is to, and is in east. So is node 2, if east has two.
 
 use std::time::Duration;
 
@@ -17,6 +17,12 @@ pub(super) enum Fault {
     Crash,
     /// Between east's nodes and west's. At one site: between the leader and a follower.
     LinkCut,
+    /// Between east and west, for nodes and engines.
+    LineCut,
+    /// The same, but only west receives nothing from east.
+    LineHalfCut,
+    /// East's nodes and engines reach nobody else.
+    EastAlone,
     /// A firewall drops the packets of all present connections between nodes, and lets new ones pass.
     Firewall,
 }
@@ -36,6 +42,9 @@ impl Fault {
             site => Victims::Site(site),
         };
         match name.split_once('_').unwrap_or((name, "")) {
+            ("line", "cut") => Self::LineCut,
+            ("line", "half") => Self::LineHalfCut,
+            ("east", "alone") => Self::EastAlone,
             (who, "killed") => Self::Killed(victims(who)),
             (who, "silent") => Self::Silent(victims(who)),
             ("disk", _) => Self::DiskHangs,
@@ -44,6 +53,11 @@ impl Fault {
             ("firewall", _) => Self::Firewall,
             _ => panic!("no fault is called {name}"),
         }
+    }
+
+    /// Whether only a third site still reaches all nodes, and so has to lead.
+    pub(super) fn parts_east_from_west(self) -> bool {
+        matches!(self, Self::LinkCut | Self::LineCut | Self::LineHalfCut)
     }
 
     pub(super) async fn inject(self, scene: &mut Scene) {
@@ -79,6 +93,21 @@ impl Fault {
                         .nodes_at("west")
                         .into_iter()
                         .for_each(|west| scene.cluster.cut_both_ways(east, west));
+                }
+            }
+            Self::LineCut | Self::LineHalfCut | Self::EastAlone => {
+                let east = scene.parties_at("east");
+                let others = match self {
+                    Self::EastAlone => scene.parties().filter(|it| !east.contains(it)).collect(),
+                    _ => scene.parties_at("west"),
+                };
+                for (&near, &far) in
+                    east.iter().flat_map(|near| others.iter().map(move |far| (near, far)))
+                {
+                    scene.cluster.cut_one_way(near, far);
+                    if !matches!(self, Self::LineHalfCut) {
+                        scene.cluster.cut_one_way(far, near);
+                    }
                 }
             }
             Self::Firewall => forget_connections(scene),

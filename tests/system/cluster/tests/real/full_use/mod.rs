@@ -27,7 +27,7 @@ macro_rules! scenes {
                     let test = concat!("full_use::", stringify!($module), "::", stringify!($name));
                     if rerun_in_own_namespaces(test) {
                         let scene = Scene::start(Layout::$layout, History::$history).await;
-                        survive(scene, Fault::named(stringify!($name)), test).await;
+                        survive(scene, stringify!($name), test).await;
                     }
                 }
             )+
@@ -37,27 +37,40 @@ macro_rules! scenes {
 
 // In 1+1+1, each node is a site. In 1+1, the follower is west, and the leader is east.
 scenes!(three_sites: ThreeSites, Fresh:
-    follower_killed follower_silent leader_killed leader_silent disk_hangs crash link_cut firewall);
+    follower_killed follower_silent leader_killed leader_silent disk_hangs crash link_cut firewall
+    line_cut line_half line_cut_west_leads line_half_west_leads east_alone east_alone_west_leads);
 scenes!(one_site: OneSite, Fresh:
     follower_killed follower_silent leader_killed leader_silent disk_hangs crash link_cut firewall);
 scenes!(one_and_one: OneAndOne, Fresh:
-    follower_killed follower_silent leader_killed leader_silent disk_hangs crash link_cut firewall);
+    follower_killed follower_silent leader_killed leader_silent disk_hangs crash link_cut firewall
+    line_cut line_half line_cut_west_leads line_half_west_leads);
 scenes!(with_witness: WithWitness, Fresh:
-    follower_killed follower_silent leader_killed leader_silent disk_hangs crash link_cut firewall east_killed east_silent);
+    follower_killed follower_silent leader_killed leader_silent disk_hangs crash link_cut firewall east_killed east_silent
+    line_cut line_half line_cut_west_leads line_half_west_leads east_alone east_alone_west_leads);
 scenes!(two_and_two: TwoAndTwo, Fresh:
     follower_killed follower_silent leader_killed leader_silent disk_hangs crash link_cut firewall east_killed east_silent
-    west_killed);
+    west_killed
+    line_cut line_half line_cut_west_leads line_half_west_leads);
 scenes!(capped: ThreeSites, Capped:
-    follower_killed follower_silent leader_killed leader_silent disk_hangs crash link_cut firewall);
+    follower_killed follower_silent leader_killed leader_silent disk_hangs crash link_cut firewall
+    line_cut);
 scenes!(renewed: OneAndOne, Renewed:
     follower_killed follower_silent leader_killed leader_silent disk_hangs crash link_cut firewall);
 
-async fn survive(mut scene: Scene, fault: Fault, name: &str) {
+async fn survive(mut scene: Scene, fault: &'static str, name: &str) {
+    let with_other_leader = fault.strip_suffix("_west_leads");
+    let fault = Fault::named(with_other_leader.unwrap_or(fault));
+    if with_other_leader.is_some() {
+        scene.move_leader_to("west").await;
+    }
+    if matches!(fault, Fault::EastAlone) {
+        scene.give_autonomy().await;
+    }
     scene.start_markers();
     let fault_ms = scene.warm_up().await;
     fault.inject(&mut scene).await;
     sleep_for(FAULT_TIME).await;
-    scene.assert_witness_only_votes().await;
+    scene.assert_witness_grants_nothing(fault.parts_east_from_west()).await;
     fault.repair(&mut scene).await;
     scene.judge(name, fault_ms).await;
 }

@@ -8,7 +8,7 @@ use leasehold_cluster_tests::phone_lines::LONG_CALL_MS;
 use leasehold_cluster_tests::{
     CallPattern, Cluster, ClusterSettings, EngineGroup, NetworkMode, assert_not_over_issued,
     enroll, fetch_metric, leasehold_program, run_admin, run_command, sleep_for, vendor_key,
-    wait_for_running_calls,
+    wait_for_running_calls, wait_until,
 };
 use leasehold_local_cluster::license_node::LicenseNode;
 use leasehold_local_cluster::ports::free_address;
@@ -62,6 +62,7 @@ pub(super) struct Scene {
     vendor: LicenseNode,
     configs: Vec<ClientConfig>,
     lines: u64,
+    may_deny: bool,
     engines: EngineGroup,
     /// See [`crate::two_sites::load`].
     markers: EngineGroup,
@@ -138,6 +139,7 @@ impl Scene {
             vendor,
             configs: Vec::new(),
             lines,
+            may_deny: false,
             engines,
             markers: EngineGroup::new(),
         };
@@ -157,6 +159,31 @@ impl Scene {
     /// All nodes and engines.
     pub(super) fn parties(&self) -> impl Iterator<Item = u64> + use<> {
         self.nodes().into_iter().chain(FIRST_ENGINES..FIRST_ENGINES + 3)
+    }
+
+    pub(super) fn parties_at(&self, site: &str) -> Vec<u64> {
+        let engines = (FIRST_ENGINES..).zip(self.layout.engine_sites());
+        let engines = engines.filter(|(_, other)| *other == site).map(|(party, _)| party);
+        self.nodes_at(site).into_iter().chain(engines).collect()
+    }
+
+    pub(super) async fn move_leader_to(&mut self, site: &str) {
+        let nodes = self.nodes_at(site);
+        wait_until("that site leads", TIMEOUT, async || {
+            let leader = self.cluster.leader(1).await;
+            if !nodes.contains(&leader) {
+                run_admin(&mut self.cluster, 1, &["node", "step-down", &leader.to_string()]).await;
+            }
+            nodes.contains(&leader).then_some(())
+        })
+        .await;
+    }
+
+    /// East can then keep only what its nodes hold, so denials are reported, and are no failure.
+    pub(super) async fn give_autonomy(&mut self) {
+        let command = ["set", "place", "production", "--autonomy", "15m", "--reason", "a test"];
+        run_admin(&mut self.cluster, 1, &command).await;
+        self.may_deny = true;
     }
 
     pub(super) fn start_markers(&mut self) {
@@ -184,9 +211,9 @@ impl Scene {
         Clock::Steady.now()
     }
 
-    pub(super) async fn assert_witness_only_votes(&mut self) {
+    pub(super) async fn assert_witness_grants_nothing(&mut self, must_lead: bool) {
         for witness in self.nodes_at("witness") {
-            assert_ne!(self.cluster.leader(witness).await, witness);
+            assert_eq!(self.cluster.leader(witness).await == witness, must_lead);
             let http = self.cluster.layout(witness).ports.http;
             assert_eq!(
                 fetch_metric(http, "leasehold_checkouts_granted_total").await.unwrap_or(0),
@@ -238,7 +265,8 @@ impl Scene {
         let denied = Vec::from_iter(
             denied.iter().map(|(at_ms, error)| format!("{} ms: {error}", at_ms - fault_ms)),
         );
-        assert!(denied.is_empty() && lost == 0 && longest <= SDK_PATIENCE, "{denied:#?}");
+        let is_served = self.may_deny || (denied.is_empty() && longest <= SDK_PATIENCE);
+        assert!(is_served && lost == 0, "{denied:#?}");
     }
 
     async fn connect_engines(&mut self) {
