@@ -280,7 +280,7 @@ def test_two_processes_have_one_node_id(three_sites, sign_in, tmp_path):
     person.sees("Find and stop the copy")
     person.screenshot("incident-11-contested")
     person.follow(f"Open {original.name}")
-    person.sees("node.contested", within="#events")
+    person.sees(f"runs under the id of node {original.name}", within="#events")
     copy.kill()
     original.restart()
     person.sees_no("A second process has asked")

@@ -119,6 +119,8 @@ impl fmt::Display for Denial {
             if self.units_in_use > 0 {
                 write!(f, ", {} in use by the tenant", self.units_in_use)?;
             }
+        } else if self.cause == DenialCause::AboveEntitlement {
+            write!(f, ", {} units in all", self.units_entitled)?;
         } else if self.is_use_unknown() {
             write!(
                 f,

@@ -13,7 +13,7 @@ use leasehold_wire::v1::{
 
 use crate::callers::REJECTION_ADVICE;
 use crate::holders::{insert_tenants, or_dash};
-use crate::{format_count, format_duration, format_list};
+use crate::{format_duration, format_list};
 
 /// A denial's cause as a stable JSON value, such as `all_in_use`.
 #[must_use]
@@ -44,22 +44,20 @@ pub fn describe_past_causes(
         row.caller() == DeniedCaller::WentWithout
             || (row.cause != 0 && row.caller() != DeniedCaller::GotItLater)
     });
-    let mut causes: BTreeMap<(&str, &str), (i64, u64)> = BTreeMap::new();
+    let mut causes: BTreeMap<(&str, &str), i64> = BTreeMap::new();
     for call in denied.chain(response.lost_calls.iter().filter(|row| is_lost_call(row))) {
         let CauseText { meaning, advice, .. } = cause_of(call);
         let is_rejected = !call.rejection.is_empty();
         let key =
             if is_rejected { (&*call.rejection, REJECTION_ADVICE) } else { (meaning, advice) };
-        let (last_ms, count) = causes.entry(key).or_default();
-        (*last_ms, *count) = (call.unix_ms.max(*last_ms), *count + 1);
+        let last_ms = causes.entry(key).or_default();
+        *last_ms = call.unix_ms.max(*last_ms);
     }
     let mut causes = Vec::from_iter(causes);
     causes.sort_by_key(|(_, last)| *last);
-    let paragraphs = causes.into_iter().rev().map(|((meaning, advice), (last_ms, count))| {
-        let (calls, last) = (format_count(count, "call"), format_time(last_ms));
-        format!(
-            "{calls}, last at {last}, had the cause \"{meaning}\". If that is still so: {advice}"
-        )
+    let paragraphs = causes.into_iter().rev().map(|((meaning, advice), last_ms)| {
+        let last = format_time(last_ms);
+        format!("The cause \"{meaning}\" occurred last at {last}. If that is still so: {advice}")
     });
     paragraphs.collect()
 }
@@ -397,7 +395,7 @@ mod tests {
         let causes = describe_past_causes(&response, |unix_ms| unix_ms.to_string());
         assert!(causes.len() == 2 && causes[0].starts_with("2 calls, last at 3,"), "{causes:?}");
         let start =
-            "1 call, last at 2, had the cause \"all units are in use\". If that is still so: Check";
+            "The cause \"all units are in use\" occurred last at 2. If that is still so: Check";
         assert!(causes[1].starts_with(start), "{causes:?}");
     }
 

@@ -50,7 +50,7 @@ pub(crate) fn undecided_two_sites(ledger: &Ledger) -> Option<Problem> {
     let [first, second] = Vec::from_iter(ledger.member_sites())[..] else { return None };
     let is_undecided = *ledger.two_sites() == TwoSites::Undecided
         && ledger.installed_entitlement().is_some()
-        && ledger.sets().iter().all(|(_, set)| set.autonomy_ms == 0);
+        && ledger.sets().iter().all(|(_, set)| set.autonomy_ms == 0 || set.home.is_none());
     let cause = format!(
         "sites {first} and {second} don't fail over: the loss of one can stop all licenses"
     );
@@ -110,7 +110,8 @@ fn site_that_holds_quorum(
 ) -> Option<Problem> {
     let total: usize = votes.values().sum();
     let has_autonomy_elsewhere = |site: &SiteName| {
-        ledger.sets().iter().any(|(_, set)| set.autonomy_ms > 0 && set.home.as_ref() != Some(site))
+        let mut autonomous = ledger.sets().iter().filter(|(_, set)| set.autonomy_ms > 0);
+        autonomous.any(|(_, set)| set.home.as_ref().is_some_and(|home| home != site))
     };
     // Two voters without an autonomy are another problem.
     let min_count = if ledger.has_unlimited_autonomy() { 1 } else { 2 };

@@ -1,11 +1,12 @@
 //! Settings that silently keep units from callers: names of sites that no node has, autonomies that
-//! nobody has asked for, and delays of backup sets.
+//! nobody has asked for or that no backup set makes up for, and delays of backup sets.
 
 use std::collections::BTreeSet;
 
+use leasehold_analysis::loss::is_activated_manually;
 use leasehold_display::format_duration;
 use leasehold_health::{Kind, Problem};
-use leasehold_ledger::id::SiteName;
+use leasehold_ledger::id::{FeatureId, SetName, SiteName};
 use leasehold_ledger::{ContractPhase, Ledger, SetRecord};
 use leasehold_types::entitlement::{ANY_SITE, SetKind};
 
@@ -30,7 +31,46 @@ pub(super) fn collect(ledger: &Ledger) -> impl Iterator<Item = Problem> {
             format!("tenant {} has the `reserve_site` {site}, which has no nodes", tenant.name);
         Some(Problem::new(Kind::ReservationShort, cause, "Correct it in the policy"))
     });
-    unknown_sites(ledger).into_iter().chain(implied).chain(delayed).chain(of_tenants)
+    let uncovered =
+        ledger.sets().iter().filter_map(|(name, set)| uncovered_autonomy(ledger, name, set));
+    unknown_sites(ledger)
+        .into_iter()
+        .chain(implied)
+        .chain(uncovered)
+        .chain(delayed)
+        .chain(of_tenants)
+}
+
+/// Any node may hold all units of a set without a home. If it dies, only backup sets serve until the autonomy ends.
+fn uncovered_autonomy(ledger: &Ledger, name: &SetName, set: &SetRecord) -> Option<Problem> {
+    if set.home.is_some() || set.autonomy_ms == 0 || set.contract != ContractPhase::Running {
+        return None;
+    }
+    let pools = || ledger.pools().values().map(|pool| &pool.spec);
+    let backup_units = |site: &SiteName, feature: &FeatureId| -> u64 {
+        let starts = |backup: &SetName| {
+            !is_activated_manually(ledger, backup)
+                && ledger.sets().get(backup).is_some_and(|backup| {
+                    backup.is_backup_for(site) && backup.contract == ContractPhase::Running
+                })
+        };
+        let backups = pools().filter(|pool| pool.feature == *feature && starts(&pool.set));
+        backups.map(|pool| pool.entitled.get()).sum()
+    };
+    let (site, feature) = pools().filter(|pool| pool.set == *name).find_map(|pool| {
+        let mut sites = ledger.sites().map(|(site, _)| site);
+        let site = sites.find(|site| backup_units(site, &pool.feature) < pool.entitled.get())?;
+        Some((site, &pool.feature))
+    })?;
+    let cause = format!(
+        "if a node of site {site} dies, its units of set {name} are missing for {}, and the backup sets can't replace \
+         all of {feature}",
+        format_duration(set.autonomy_ms)
+    );
+    let advice = format!(
+        "Ask the vendor for backup units, or run `leasehold set place {name} --autonomy 0 --reason TEXT`"
+    );
+    Some(Problem::new(Kind::SetNotPlaced, cause, advice).of_set(name))
 }
 
 /// A set whose home or covered site is a typo serves nobody, or never becomes active.
@@ -81,12 +121,30 @@ fn is_unknown(ledger: &Ledger, site: &SiteName) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use leasehold_ledger::Placement;
+    use leasehold_ledger::command::Command;
+    use leasehold_ledger::testing::fixture;
     use leasehold_node::testing::ledgers::{
         apply, cluster_ledger, install_command, production_set,
     };
     use leasehold_types::entitlement::LicenseSet;
 
     use super::*;
+
+    #[test]
+    fn an_autonomy_without_a_home_needs_a_backup_set_as_large() {
+        for (backup_units, expected) in [(200, 0), (199, 1)] {
+            let set = |name, units| production_set(name, "2026-01-01", "2099-12-31", units);
+            let spare = fixture::backup_for("east", set("spare", backup_units));
+            let mut ledger =
+                fixture::bootstrapped_ledger(&[(1, "east")], vec![set("main", 200), spare]);
+            fixture::open_next_lease(&mut ledger, 1, 1);
+            let placement = Placement { autonomy_ms: Some(900_000), ..Placement::default() };
+            let place = Command::Place { set: "main".parse().unwrap(), after: 0, placement };
+            apply(&mut ledger, &fixture::as_order(place));
+            assert_eq!(collect(&ledger).count(), expected);
+        }
+    }
 
     #[test]
     fn a_home_without_nodes_is_a_standing_warning() {

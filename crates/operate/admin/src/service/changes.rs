@@ -67,7 +67,7 @@ pub(super) fn commands(replica: &Replica, change: &Change) -> Result<Vec<Command
         Change::FenceNode(request) => return Ok(fence_commands(ledger, request)),
         Change::UnfenceNode(request) => Command::Unfence { node: NodeId(request.node_id) },
         Change::RemoveNode(request) => Command::Remove { node: NodeId(request.node_id) },
-        Change::DrainSite(request) => return drain_commands(ledger, request),
+        Change::DrainSite(request) => return drain_commands(request),
         Change::ResumeSite(request) => {
             let site: SiteName = parse_field("site", &request.site)?;
             require_known(ledger, &FailureDomain::Site(site.clone()))?;
@@ -113,17 +113,9 @@ fn drain_of<'a>(ledger: &'a Ledger, site: &SiteName) -> Option<&'a DrainOrder> {
     ledger.sites().find(|(name, _)| *name == site)?.1.drain.as_ref()
 }
 
-/// A drain that ends later replaces the present one. The ledger refuses one that ends sooner.
-fn drain_commands(ledger: &Ledger, request: &v1::DrainSiteRequest) -> Result<Vec<Command>, Status> {
-    let site: SiteName = parse_field("site", &request.site)?;
-    let for_ms = parse_time_limit(request.for_ms)?;
-    let drain = Command::DrainSite { site: site.clone(), for_ms };
-    let end_ms = for_ms.map_or(u64::MAX, |for_ms| ledger.clock_ms().saturating_add(for_ms));
-    let shorter = drain_of(ledger, &site).filter(|present| {
-        present.until_ms.is_some_and(|until_ms| until_ms < end_ms) && !is_in_force(ledger, &drain)
-    });
-    let resume = shorter.map(|it| Command::ResumeSite { site, drain: it.operator_override.number });
-    Ok(resume.into_iter().chain([drain]).collect())
+fn drain_commands(request: &v1::DrainSiteRequest) -> Result<Vec<Command>, Status> {
+    let site = parse_field("site", &request.site)?;
+    Ok(vec![Command::DrainSite { site, for_ms: parse_time_limit(request.for_ms)? }])
 }
 
 fn fence_commands(ledger: &Ledger, request: &v1::FenceNodeRequest) -> Vec<Command> {
@@ -157,25 +149,4 @@ pub(super) fn require_known(ledger: &Ledger, part: &FailureDomain) -> Result<(),
         FailureDomain::Site(_) | FailureDomain::Node(_) => return Ok(()),
     };
     Err(refusal_status(&refusal, ledger))
-}
-
-#[cfg(test)]
-mod tests {
-    use leasehold_node::testing::ledgers::{apply, ledger_with_backup};
-
-    use super::*;
-
-    #[test]
-    fn only_a_later_end_replaces_a_drain() {
-        const HOUR_MS: u64 = 3_600_000;
-        let mut ledger = ledger_with_backup(&["east", "west"]);
-        let site = "east".parse().unwrap();
-        apply(&mut ledger, &Command::DrainSite { site, for_ms: Some(2 * HOUR_MS) });
-        let count = |hours| {
-            let (site, for_ms) = ("east".to_owned(), hours * HOUR_MS);
-            let request = v1::DrainSiteRequest { site, for_ms, ..Default::default() };
-            drain_commands(&ledger, &request).unwrap().len()
-        };
-        assert_eq!([1, 2, 3, 0].map(count), [1, 1, 2, 2]);
-    }
 }

@@ -125,7 +125,10 @@ impl Failover for FailoverService {
         let homes = trial.after.sets().iter().filter(|(_, set)| set.is_unlimited());
         let homes = homes
             .filter_map(|(name, set)| Some((name.to_string(), set.home.as_ref()?.to_string())));
-        Ok(Response::new(v1::SetTwoSitesResponse { homes: homes.collect(), was_so, preview }))
+        let homes = homes.collect();
+        let has_soft_caps =
+            trial.after.policy().tenants().values().any(|tenant| tenant.rules.has_soft_caps);
+        Ok(Response::new(v1::SetTwoSitesResponse { homes, was_so, preview, has_soft_caps }))
     }
 
     async fn activate_set(

@@ -165,8 +165,7 @@ impl<'a> IsolatedNode<'a> {
 
     fn own_running_sets(&self) -> impl Iterator<Item = (&SetName, &SetRecord)> {
         self.ledger.sets().iter().filter(|(name, set)| {
-            set.autonomy_ms > 0
-                && set.home.as_ref() == self.ledger.site_of(self.node)
+            self.ledger.site_of(self.node).is_some_and(|site| set.autonomy_ms_at(site) > 0)
                 && set.contract == ContractPhase::Running
                 && !self.has_contract_ended(name)
         })

@@ -152,8 +152,9 @@ pub(crate) fn placement_warnings(ledger: &Ledger, name: &SetName) -> Vec<String>
              you confirm that its data directory will never run again: `leasehold node fence --gone`"
         ));
     } else if set.autonomy_ms > 0 {
+        let node = if set.home.is_some() { "a node of the home site" } else { "a node" };
         warnings.push(format!(
-            "if a node of the home site dies, its units of set {name} are unavailable for {}, unless the \
+            "if {node} dies, its units of set {name} are unavailable for {}, unless the \
              node starts again or you confirm that it is off: `leasehold node fence --powered-off`",
             format_duration(set.autonomy_ms)
         ));

@@ -115,6 +115,10 @@ impl Trial {
         if self.was_so {
             return ("This is so already, and nothing would change.".to_owned(), false);
         }
+        if !self.voters.has_quorum() {
+            let text = "No majority of the nodes answers, so this can't be done now. Its effect was not checked.";
+            return (text.to_owned(), false);
+        }
         let live = LiveReports::new(&self.before, &self.reports);
         let supplies_at = |site: Option<&SiteName>| {
             preview::supplies([&self.before, &self.after], &self.voters, &live.reports, site)

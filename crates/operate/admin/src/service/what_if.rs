@@ -126,16 +126,16 @@ fn votes_left(
     }
 }
 
-/// Without a quorum, only sets with an autonomy are granted, at their home sites.
+/// Without a quorum, only sets with an autonomy are granted.
 fn no_quorum_warning(scenario: LossScenario<'_>) -> String {
     let lost = scenario.lost.name(scenario.ledger);
-    let autonomous = scenario.autonomous_sets().into_iter().filter_map(|(name, set)| {
-        let home = set.home.as_ref()?;
-        Some(if set.is_unlimited() {
-            format!("set {name} at {home} without a time limit")
-        } else {
-            format!("set {name} at {home} for {}", format_duration(set.autonomy_ms))
-        })
+    let autonomous = scenario.autonomous_sets().into_iter().map(|(name, set)| match &set.home {
+        Some(home) if set.is_unlimited() => format!("set {name} at {home} without a time limit"),
+        Some(home) => format!("set {name} at {home} for {}", format_duration(set.autonomy_ms)),
+        None => format!(
+            "the units of set {name} that they hold, for {}",
+            format_duration(set.autonomy_ms)
+        ),
     });
     let autonomous: Vec<String> = autonomous.collect();
     if autonomous.is_empty() {

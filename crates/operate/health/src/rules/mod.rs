@@ -34,9 +34,12 @@ pub(crate) fn collect_all(overview: &ClusterOverview) -> Vec<(Subject, Problem)>
     }
     let by_itself = |problem| (Subject::Other, problem);
     // Current harm to callers comes first, unless a failed site or a missing leader may explain it.
-    let (mut problems, effects): (Vec<_>, Vec<_>) = callers::recent_problems(overview)
-        .into_iter()
-        .partition(|(subject, problem)| *subject == Subject::Other && problem.grade == Grade::Bad);
+    let (mut problems, effects): (Vec<_>, Vec<_>) =
+        callers::recent_problems(overview).into_iter().partition(|(subject, problem)| {
+            *subject == Subject::Other
+                && problem.grade == Grade::Bad
+                && overview.leaderless.is_none()
+        });
     // Without a leader, this node knows nothing new about the others.
     if let Some(leaderless) = &overview.leaderless {
         problems.push((Subject::Service, no_leader_problem(overview, leaderless)));

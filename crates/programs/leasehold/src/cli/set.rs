@@ -88,9 +88,9 @@ struct ProductionOptions {
     /// With `--away idle`: how many units of each feature other sites leave to the home site.
     #[arg(long, value_name = "UNITS")]
     keep: Option<u64>,
-    /// How long the home site may keep granting licenses when it is cut off. If a machine there
-    /// dies, its units are missing for the same time. `0s`: no longer than any other site.
-    /// `unlimited` also lasts through restarts, and lets a backup set start without a quorum.
+    /// How long the nodes of the home site, or all nodes if there is none, may keep granting the units that they
+    /// hold when they are cut off. If one dies, its units are missing for the same time. `0s`: only for a lease.
+    /// `unlimited` needs a home. It also lasts through restarts, and lets a backup set start without a quorum.
     #[arg(long, value_name = "TIME", value_parser = parse_autonomy)]
     autonomy: Option<u64>,
 }

@@ -69,6 +69,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) async fn run(command: SiteCommand, output: Output) -> Result<(), Failure> {
     // `text` is for people. `change` goes into the JSON output. Scripts match on it, so its values
     // must stay the same. In them, "lends" means "grants".
+    let mut end = String::new();
     let (site, was_so, change, text) = match command {
         SiteCommand::Drain(options) => {
             let DrainOptions { site, reason, for_ms, wait, dry_run, connection } = options;
@@ -94,6 +95,9 @@ pub(super) async fn run(command: SiteCommand, output: Output) -> Result<(), Fail
             if was_unchanged {
                 (site, true, unchanged, unchanged)
             } else {
+                if for_ms > 0 {
+                    end = format!(" for {}", leasehold_display::format_duration(for_ms));
+                }
                 (site, false, "lends nothing new", "grants nothing new")
             }
         }
@@ -113,7 +117,7 @@ pub(super) async fn run(command: SiteCommand, output: Output) -> Result<(), Fail
         }
     };
     output.print_change(Effect::of(!was_so), &SiteChangeOutput { site, change }, |changed| {
-        format!("site {} {text}\n", changed.site)
+        format!("site {} {text}{end}\n", changed.site)
     })
 }
 

@@ -43,6 +43,7 @@ struct TwoSitesOutput {
     preview: Option<PreviewOutput>,
     /// For each set that is granted without a quorum: its home site.
     homes: BTreeMap<String, String>,
+    soft_caps: bool,
 }
 
 pub(super) async fn run(options: TwoSitesOptions, output: Output) -> Result<(), Failure> {
@@ -63,6 +64,16 @@ pub(super) async fn run(options: TwoSitesOptions, output: Output) -> Result<(), 
     let result = TwoSitesOutput {
         preview: response.preview.map(PreviewOutput::from),
         homes: response.homes.into_iter().collect(),
+        soft_caps: response.has_soft_caps,
+    };
+    let caps = match (result.soft_caps, decline) {
+        (false, _) => "",
+        (true, false) => {
+            "tenants' caps are soft in this layout: without a quorum, each node counts only its own calls\n"
+        }
+        (true, true) => {
+            "tenants' caps stay soft: to make them strict, apply the policy without `soft_caps`\n"
+        }
     };
     let verdict = match (dry_run, decline) {
         (true, _) => "nothing was changed: this was a dry run",
@@ -78,9 +89,9 @@ pub(super) async fn run(options: TwoSitesOptions, output: Output) -> Result<(), 
         let rows = result.homes.iter().map(|(set, home)| [set, home].map(Cell::from));
         let homes = format_rows(&[Column::Text("Set"), Column::Text("Home")], rows);
         if result.homes.is_empty() {
-            format!("{preview}{verdict}\n")
+            format!("{preview}{caps}{verdict}\n")
         } else {
-            format!("{preview}{homes}\n{verdict}\n")
+            format!("{preview}{homes}\n{caps}{verdict}\n")
         }
     })
 }

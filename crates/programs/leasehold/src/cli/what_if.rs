@@ -132,14 +132,16 @@ struct FeatureLossRow {
 /// How long a command waits for the what-if check, before it proceeds without the warnings.
 const LOSS_WARNING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Asks what would be left without a site or a node, and writes warnings to standard error. This is
+/// Asks what would be left without a site, and writes warnings to standard error. This is
 /// best effort: the command proceeds in any case, so errors are ignored.
 pub(super) async fn warn_of_loss(target: &AdminTarget, request: v1::WhatIfRequest) {
     let result =
         tokio::time::timeout(LOSS_WARNING_TIMEOUT, target.failover().what_if(request.clone()))
             .await;
     if let Ok(Ok(response)) = result {
-        print_risks(&WhatIfOutput::from_response(request, response.into_inner()).all_warnings());
+        let condition = format!("if you then stop site {}", request.site);
+        let warnings = WhatIfOutput::from_response(request, response.into_inner()).all_warnings();
+        print_risks(&Vec::from_iter(warnings.iter().map(|text| format!("{condition}: {text}"))));
     }
 }
 
@@ -231,8 +233,10 @@ impl WhatIfOutput {
             (Some(site), _) => site.clone(),
             (None, node) => format!("node {}", node_name(node.unwrap_or_default())),
         };
+        let running =
+            if *running == 1 { "1 unit is".to_owned() } else { format!("{running} units are") };
         format!(
-            "{feature}: {running} units are in use at {lost}; elsewhere {free} are free at once{backup}\
+            "{feature}: {running} in use at {lost}; elsewhere {free} are free at once{backup}\
              {frozen}: {verdict}{withheld}"
         )
     }

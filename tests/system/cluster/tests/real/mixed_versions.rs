@@ -2,7 +2,8 @@
 //! versions lead, receive snapshots and log entries from each other, and change the membership. At
 //! the end, no replica may have diverged.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use leasehold_client::Client;
@@ -42,6 +43,11 @@ async fn nodes_of_two_versions_lead_replicate_change_members_and_take_snapshots(
         assert!(snapshots.read_dir().unwrap().next().is_some(), "node {id} got no snapshot");
         wait_until_status_has_a_call_of_node_2(&mut cluster, id).await;
     }
+    for (program, node) in
+        [&old_program, &new_program].into_iter().flat_map(|it| [(it, 3), (it, 4)])
+    {
+        expect_true_answers(program, &mut cluster, node);
+    }
     for (removed, leader) in [(2, 3), (3, 1)] {
         make_leader(&mut cluster, leader).await;
         cluster.remove(removed, leader).await;
@@ -58,6 +64,27 @@ async fn nodes_of_two_versions_lead_replicate_change_members_and_take_snapshots(
                 "the ledger of node {member}, as node {id} sees it"
             );
         }
+    }
+}
+
+/// What operators and the playbook for patches ask, with a program and a node of any version.
+fn expect_true_answers(program: &Path, cluster: &mut Cluster, node: u64) {
+    for (line, code, words) in [
+        ("status", 0, "node-4"),
+        ("status --output json", 0, "needs_you"),
+        ("events", 0, "became the leader"),
+        ("failover what-if --node node-2 --wait 30s", 0, "OK"),
+        ("failover what-if site-1 --output json", 0, "votes_left"),
+    ] {
+        let mut command = Command::new(program);
+        let admin = cluster.layout(node).ports.admin.to_string();
+        command.args(line.split(' ')).args(["--admin", &admin]);
+        let output = command.args(cluster.certificate_options("admin")).output().unwrap();
+        let has_words = String::from_utf8_lossy(&output.stdout).contains(words);
+        assert!(
+            output.status.code() == Some(code) && has_words,
+            "{program:?} {line} at {node}: {output:?}"
+        );
     }
 }
 

@@ -100,8 +100,9 @@ pub(in crate::cli) async fn check(options: &StatusOptions, output: Output) -> Ex
         let overview = summary::fetch(&options.connection.target().await?).await?;
         let judged = JudgedStatus::new(&overview, ());
         output.print(&judged, |judged| {
-            let problem =
-                judged.needs_you.first().map_or_default(|problem| format!(" {}", problem.text));
+            let texts = judged.needs_you.iter().map(|problem| &problem.text);
+            let problem = texts.take(1).find(|text| !judged.verdict.text.contains(*text));
+            let problem = problem.map_or_default(|text| format!(" {text}"));
             plugin_line(severity(judged.worst), &format!("{}{problem}", judged.verdict.text))
         })?;
         Ok::<_, Failure>(judged.worst)

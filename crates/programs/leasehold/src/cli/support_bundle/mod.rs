@@ -17,6 +17,7 @@ use futures::future::join_all;
 use futures::{StreamExt, stream};
 use jiff::Timestamp;
 use leasehold_wire::v1;
+use tempfile::NamedTempFile;
 use tokio::process::Command;
 
 use self::contents::Contents;
@@ -77,6 +78,12 @@ pub(super) async fn run(options: &SupportBundleOptions, output: Output) -> Resul
     if file.symlink_metadata().is_ok() {
         return Err(Failure::failed(format!("{} exists: choose another name", file.display())));
     }
+    let unwritable = || format!("{} can't be written", file.display());
+    let folder = leasehold_host::folder_of(&file);
+    if !folder.is_dir() {
+        return Err(Failure::failed(format!("{}: its folder does not exist", unwritable())));
+    }
+    let temporary = NamedTempFile::new_in(folder).with_context(unwritable)?;
     let mut contents = Contents::new(&file);
     let nodes = find_nodes(&options.connection, &mut contents).await?;
     run_commands(&options.connection, &nodes, &mut contents).await?;
@@ -85,13 +92,17 @@ pub(super) async fn run(options: &SupportBundleOptions, output: Output) -> Resul
     }
     add_log(&mut contents).await;
     contents.nodes = nodes.into_keys().collect();
-    write_archive(&file, &name, now, &contents)
-        .with_context(|| format!("{} can't be written", file.display()))?;
+    if contents.files().next().is_none() {
+        let reason =
+            "no node answered, and this machine has no node's log: check --admin or --profile";
+        return Err(Failure::unreachable(reason));
+    }
+    write_archive(temporary, &file, &name, now, &contents).with_context(unwritable)?;
     output.print(&contents, |contents| {
         format!("wrote {}\n\n{}", file.display(), contents.describe())
     })?;
     if contents.nodes.is_empty() {
-        return Err(Failure::unreachable("no node answered, so the bundle has at most a log"));
+        return Err(Failure::unreachable("no node answered, so the bundle has only a log"));
     }
     Ok(())
 }
@@ -171,9 +182,13 @@ async fn run_commands(
             runs.push(async move { (folder, file, capture(command).await) });
         }
     }
-    for (folder, file, (text, messages)) in
-        stream::iter(runs).buffer_unordered(CONCURRENT_COMMANDS).collect::<Vec<_>>().await
-    {
+    let mut outputs: Vec<_> =
+        stream::iter(runs).buffer_unordered(CONCURRENT_COMMANDS).collect().await;
+    // Only the node that was asked keeps a run of the diagnostics.
+    if outputs.iter().any(|(_, file, (text, _))| *file == DIAGNOSTICS_FILE && !text.is_empty()) {
+        outputs.retain(|(_, file, (text, _))| *file != DIAGNOSTICS_FILE || !text.is_empty());
+    }
+    for (folder, file, (text, messages)) in outputs {
         let path = format!("{folder}/{file}");
         let advice = match file {
             DIAGNOSTICS_FILE => {
@@ -255,12 +270,12 @@ async fn add_log(contents: &mut Contents) {
 
 /// Only the owner can read the archive. It appears complete or not at all, and replaces no file.
 fn write_archive(
+    temporary: NamedTempFile,
     file: &Path,
     name: &str,
     now: Timestamp,
     contents: &Contents,
 ) -> anyhow::Result<()> {
-    let temporary = tempfile::NamedTempFile::new_in(leasehold_host::folder_of(file))?;
     let mut archive = tar::Builder::new(BufWriter::new(temporary));
     let readme = format!(
         "Written by leasehold {} at {now:.0}.\n\n{}",
