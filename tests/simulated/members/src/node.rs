@@ -145,6 +145,10 @@ impl MemoryDirectory {
         self.site == "witness"
     }
 
+    fn announcement(&self, build: SoftwareVersion, process: ProcessId) -> Announcement {
+        Announcement { grants_licenses: !self.is_witness(), ..build.announcement(process) }
+    }
+
     pub(crate) fn membership_state(&self) -> MembershipState {
         self.metadata().membership_state
     }
@@ -449,16 +453,12 @@ impl MemberProcess {
             formation: section.map(|section| Formation::new(&section.members, &[vendor_key()])),
         });
         let directory = directory.clone();
-        let announcement = Announcement {
-            grants_licenses: !directory.is_witness(),
-            ..build.announcement(process)
-        };
         let stop = CancellationToken::new();
         tokio::spawn(tasks.proposals.run(stop.clone()));
         tokio::spawn(tasks.allocator.run(stop.clone()));
         tokio::spawn(tasks.grantor.run(stop.clone()));
         tokio::spawn(member.membership.clone().run(stop.clone()));
-        tokio::spawn(member.announcer(announcement).run(stop.clone()));
+        tokio::spawn(member.announcer(directory.announcement(build, process)).run(stop.clone()));
         if let Some(formation) = member.formation_task(timings()) {
             tokio::spawn(formation.run(stop.clone()));
         }

@@ -127,15 +127,8 @@ impl Grantor {
             // An isolated grantor queues no requests, because other sites may have free units now.
             return Err(DenialKind::CutOff.into());
         }
-        let waiter = new_waiter(
-            &self.catalog,
-            self.pools.operations.commit_ms(),
-            now,
-            item,
-            origin,
-            scope,
-            ticket,
-        );
+        let commit_ms = self.pools.operations.commit_ms();
+        let waiter = new_waiter(&self.catalog, commit_ms, now, item, origin, scope, ticket);
         self.enqueue(now, item, waiter, has_permits);
         Ok(())
     }

@@ -237,6 +237,18 @@ fn a_recall_for_a_third_node_does_not_hide_a_request_that_has_waited_longer() {
 }
 
 #[test]
+fn a_request_without_a_wait_stays_for_as_long_as_slow_commits_need() {
+    let mut fixture = GrantorFixture::with_lease(vec![production_set("all", &[("cpa", 1)])]);
+    fixture.grantor.pools.operations.assume_commit_ms(250);
+    fixture.is_connected = false;
+    let request = fixture.checkout(1, &[("cpa", 1)]);
+    fixture.advance(900);
+    assert_eq!(fixture.answer(request), None);
+    fixture.advance(200);
+    fixture.expect_denial(request);
+}
+
+#[test]
 fn a_unit_that_waited_with_a_denied_request_goes_to_the_node_that_recalled_it() {
     let mut fixture =
         GrantorFixture::with_lease(vec![production_set("all", &[("cpa", 1), ("tts", 1)])]);

@@ -99,9 +99,9 @@ fn level_7_does_not_revive_the_autonomy_of_a_set_that_has_lost_its_home() {
     set_level(&mut ledger, Level(6));
     set_autonomy(&mut ledger, AUTONOMY_MS);
     let sets = || ["eastern", "all"].map(|name| production_set(name, &[("cpa", 10)])).to_vec();
-    apply_ok(&mut ledger, &install(2, sets()));
+    assert_eq!(ledger.apply(&install(2, sets())), CommandOutcome::Installed { serial: 2 });
     ledger.enter_level(Level(7));
-    apply_ok(&mut ledger, &install(3, sets()));
+    assert_eq!(ledger.apply(&install(3, sets())), CommandOutcome::Installed { serial: 3 });
     assert_eq!(ledger.configured_autonomy_ms(NodeId(1), FIRST_POOL), 0);
 }
 

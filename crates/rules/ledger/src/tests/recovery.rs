@@ -68,13 +68,17 @@ fn a_takeover_frees_the_survivors_idle_units_and_withholds_the_lost_ones_until_a
 }
 
 #[test]
-fn backup_sets_cover_a_lost_site_until_operators_give_it_up() {
+fn backup_sets_cover_a_lost_site_until_operators_give_it_up_and_its_units_are_free() {
     let (mut ledger, ..) = two_sites();
     recover(&mut ledger, RecoveryMode::Takeover, Vec::new());
     let spare = |ledger: &Ledger| ledger.sets().get(&"spare".parse().unwrap()).unwrap().state;
     advance_clock(&mut ledger, 6_000);
     assert_eq!(spare(&ledger), SetState::Active);
     apply_ok(&mut ledger, &remove(NodeId(2)));
+    assert_eq!(spare(&ledger), SetState::Active);
+    let epoch = newest_epoch(&ledger, 2);
+    apply_ok(&mut ledger, &Command::Fence { node: NodeId(2), epoch, powered_off: true });
+    unfreeze_all(&mut ledger);
     assert_eq!(spare(&ledger), SetState::Standby);
 }
 

@@ -80,7 +80,8 @@ fn frozen_units_are_an_outage_after_a_crash_but_not_after_a_planned_stop() {
 fn the_failure_of_a_witness_starts_no_set() {
     let mut ledger = one_site();
     let announcement = crate::command::Announcement { grants_licenses: false, ..announcement("1") };
-    apply_ok(&mut ledger, &Command::Announce { node: NodeId(1), announcement });
-    ledger.apply(&suspect(&ledger));
+    let (node, epoch) = (NodeId(2), newest_epoch(&ledger, 2));
+    apply_ok(&mut ledger, &Command::Announce { node, announcement });
+    apply_ok(&mut ledger, &Command::Suspect { node, epoch, seq: 0 });
     assert_eq!(state(&ledger), SetState::Standby);
 }

@@ -182,6 +182,28 @@ async fn with_a_full_disk_a_node_keeps_usage_in_memory_and_still_grants_units() 
     cluster.stop(1).await;
 }
 
+/// RocksDB reserves room for its log in advance.
+#[tokio::test(flavor = "multi_thread")]
+async fn with_a_full_disk_a_node_serves_while_its_log_has_room() {
+    let mut cluster = Cluster::prepare(ClusterSettings::quick());
+    let data = cluster.layout(1).data_dir();
+    std::fs::create_dir_all(&data).unwrap();
+    let mount = format!("mount -t tmpfs -o size=200m,mode=700 leasehold-data {}", data.display());
+    run_command(&mount).unwrap();
+    let _mounted = MountGuard(data.clone());
+    cluster.form(1, &[(FEATURE, 60)]).await;
+    run_command(&format!("dd if=/dev/zero of={}/filler bs=64k", data.display())).unwrap_err();
+    // The tail is saved each second, and heartbeats make three entries in that time.
+    let applied = cluster.status(1).await.applied_index;
+    wait_until("the node goes on, and names its disk", TIMEOUT, async || {
+        let status = cluster.status(1).await;
+        let is_named = status.warnings.concat().contains("data disk is full");
+        (is_named && status.applied_index > applied + 10).then_some(())
+    })
+    .await;
+    cluster.draw_units(1, FEATURE, 5).await;
+}
+
 /// A mounted file system. Dropping this unmounts it.
 struct MountGuard(PathBuf);
 
