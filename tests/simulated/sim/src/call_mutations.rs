@@ -3,9 +3,9 @@
 
 use leasehold_grantor::message::{GrantorEffect, GrantorResponse};
 use leasehold_grantor::receipt::{Receipt, ReceiptLines};
+use leasehold_machines::clock::MS;
 use leasehold_messages::PeerRequest;
 
-use crate::clock::MS;
 use crate::event::ProcessIndex;
 use crate::mutation::Mutation;
 use crate::world::SimWorld;

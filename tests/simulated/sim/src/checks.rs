@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 use leasehold_ledger::command::{ActionOutcome, AllocationAction, Command, CommandOutcome};
 use leasehold_ledger::id::PoolId;
 use leasehold_ledger::{AllocationState, Ledger};
+use leasehold_machines::clock::MS;
 use leasehold_messages::GrantorReport;
 
-use crate::clock::MS;
 use crate::engine::EngineStage;
 use crate::event::ProcessIndex;
 use crate::world::SimWorld;

@@ -13,11 +13,12 @@ use leasehold_grantor::message::CheckoutItem;
 use leasehold_grantor::receipt::Receipt;
 use leasehold_ledger::id::{NodeId, PoolId, RequestId};
 use leasehold_ledger::time::Moment;
+use leasehold_machines::EngineRequest;
+use leasehold_machines::clock::{LocalClock, MS, SECOND, TrueTime};
 use leasehold_messages::FeatureUnits;
 use leasehold_types::limits::WAIT_MS_MAX;
 
-use crate::clock::{LocalClock, MS, SECOND, TrueTime};
-use crate::event::{EngineIndex, MachineIndex, RpcId, SimEngineRequest, SimEvent};
+use crate::event::{EngineIndex, MachineIndex, RpcId, SimEvent};
 use crate::judge::{FailedRenewal, LapseCause};
 use crate::last_renewal::EndedCall;
 use crate::mutation::Mutation;
@@ -335,7 +336,7 @@ impl SimWorld {
             engine,
             node,
             kind,
-            SimEngineRequest::Checkout(item),
+            EngineRequest::Checkout(item),
             REQUEST_TIMEOUT + wait,
         );
         if let EngineStage::Requesting(attempt) = &mut self.engines[engine].stage {
@@ -358,7 +359,7 @@ impl SimWorld {
             let last = receipt.len() - 1;
             receipt[last] ^= 1;
         }
-        let request = SimEngineRequest::Renew { receipt, age_ms };
+        let request = EngineRequest::Renew { receipt, age_ms, uncounted_ms: 0 };
         let rpc_id = self.send_engine_request(engine, node, kind, request, REQUEST_TIMEOUT);
         if let Some(rpc) = self.engines[engine].rpcs_in_flight.get_mut(&rpc_id) {
             rpc.is_forged = is_forged;
@@ -391,7 +392,7 @@ impl SimWorld {
             engine,
             node,
             kind,
-            SimEngineRequest::Checkin { receipt, is_unbroken },
+            EngineRequest::Checkin { receipt, is_unbroken },
             REQUEST_TIMEOUT,
         );
     }
@@ -401,7 +402,7 @@ impl SimWorld {
         engine: EngineIndex,
         node: NodeSlot,
         kind: RpcKind,
-        request: SimEngineRequest,
+        request: EngineRequest,
         timeout: TrueTime,
     ) -> RpcId {
         let rpc_id = self.next_rpc_id();

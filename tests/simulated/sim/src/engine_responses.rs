@@ -7,9 +7,9 @@ use leasehold_grantor::receipt::Receipt;
 use leasehold_ledger::id::RequestId;
 use leasehold_ledger::policy::PolicyRule;
 use leasehold_ledger::time::{ENGINE_DRIFT_PPM, Moment, shorten_for_drift};
+use leasehold_machines::clock::{MS, TrueTime};
 use leasehold_messages::{Denial, DenialKind, FeatureUnits};
 
-use crate::clock::{MS, TrueTime};
 use crate::engine::{EngineRpc, EngineStage, LicensedCall, NodeSlot, RpcKind};
 use crate::event::{EngineIndex, MachineIndex, RpcId, SimEngineResponse};
 use crate::judge::LapseCause;

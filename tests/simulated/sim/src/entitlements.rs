@@ -10,26 +10,19 @@
 //! | `backup`, which covers the site `east` | backup | – | `asr.tier1`, `tts.anna` |
 //! | `ended`, whose contract has ended | production | – | `asr.tier4` |
 
-use leasehold_grantor::receipt::ReceiptKeyring;
 use leasehold_ledger::SupportedLevels;
 use leasehold_ledger::command::Command;
-use leasehold_ledger::id::{FeatureId, NodeId, SetName, SiteName};
-use leasehold_ledger::time::Moment;
-use leasehold_types::entitlement::{Date, FeatureLine, LicenseSet, SetKind, SigningKey};
+use leasehold_ledger::id::{FeatureId, SetName, SiteName};
+use leasehold_ledger::testing::fixture::backup_for;
+use leasehold_machines::commands::{bootstrap_command, install_command, parse, production_set};
+use leasehold_types::entitlement::{Date, LicenseSet};
 
-use crate::memory_cluster::commands::{CLUSTER, FIRST_RECEIPT_KEY};
 use crate::plan::RunPlan;
 use crate::rng::SeededRng;
 use crate::world::SimMachine;
 
-pub(crate) use crate::memory_cluster::commands::{
-    bootstrap_command, first_receipt_key, install_command, new_entitlement, node_name, parse,
-    production_set,
-};
-
 #[derive(Debug)]
 pub(crate) struct EntitlementGenerator {
-    key: SigningKey,
     serial: u64,
     max_units: u64,
     /// The longest autonomy of the set `eastern`. Some entitlements have half of it, or none.
@@ -42,9 +35,8 @@ const SITES: [&str; 2] = ["east", "west"];
 
 impl EntitlementGenerator {
     pub(crate) fn new(plan: &RunPlan) -> Self {
-        let key = SigningKey::from_bytes(&[7; 32]);
         let is_last_day = plan.last_day_ends_at.is_some();
-        Self { key, serial: 0, max_units: plan.max_units, autonomy_s: plan.autonomy_s, is_last_day }
+        Self { serial: 0, max_units: plan.max_units, autonomy_s: plan.autonomy_s, is_last_day }
     }
 
     pub(crate) fn site(&self, index: usize) -> SiteName {
@@ -81,16 +73,9 @@ impl EntitlementGenerator {
         machines: &[SimMachine],
         rng: &mut SeededRng,
     ) -> Vec<Command> {
-        let mut commands = vec![bootstrap_command(
-            &self.key,
-            plan.initial_timings,
-            SupportedLevels::THIS_BUILD.highest,
-        )];
-        commands.extend(machines.iter().map(|machine| Command::Admit {
-            node: machine.node,
-            site: machine.site.clone(),
-            name: node_name(machine.node),
-        }));
+        let mut commands =
+            vec![bootstrap_command(plan.initial_timings, SupportedLevels::THIS_BUILD.highest)];
+        commands.extend(machines.iter().flat_map(SimMachine::admission_commands));
         // Some clusters start without an entitlement.
         if rng.chance_per_mille(900) {
             commands.push(self.next_entitlement(rng));
@@ -120,12 +105,11 @@ impl EntitlementGenerator {
             sets.remove(rng.index(3));
         }
         let backup = self.random_set("backup", None, &["asr.tier1", "tts.anna"], rng);
-        let covers = vec![parse("east")];
-        sets.push(LicenseSet { kind: SetKind::Backup, covers, ..backup });
+        sets.push(backup_for("east", backup));
         let ended = self.random_set("ended", None, &["asr.tier4"], rng);
         let maintenance_until = parse("2026-06-30");
         sets.push(LicenseSet { contract_end: parse("2026-06-30"), maintenance_until, ..ended });
-        install_command(&self.key, self.serial, sets)
+        install_command(self.serial, sets)
     }
 
     fn random_set(
@@ -135,29 +119,7 @@ impl EntitlementGenerator {
         features: &[&str],
         rng: &mut SeededRng,
     ) -> LicenseSet {
-        let line = |feature: &&str| FeatureLine {
-            feature: parse(feature),
-            units: rng.between(1, self.max_units),
-        };
-        let lines = features.iter().map(line).collect();
+        let lines = features.iter().map(|feature| (feature, rng.between(1, self.max_units)));
         LicenseSet { home: home.map(parse), ..production_set(name, lines) }
     }
-}
-
-/// The commands with which an operator removes `node`, and the cluster makes a new receipt key.
-pub(crate) fn removal_commands(node: NodeId) -> [Command; 2] {
-    [Command::Remove { node }, Command::RotateReceiptKey { secret: secret_after_removal(node) }]
-}
-
-/// All keys that receipts of this cluster may ever be made with.
-pub(crate) fn receipt_keys() -> ReceiptKeyring {
-    let removals = (1..=u64::from(u8::MAX)).map(|node| secret_after_removal(NodeId(node)));
-    let secrets: Vec<_> = std::iter::once(FIRST_RECEIPT_KEY).chain(removals).collect();
-    let mut keys = ReceiptKeyring::default();
-    keys.update(CLUSTER, &secrets, Moment::default());
-    keys
-}
-
-fn secret_after_removal(removed: NodeId) -> [u8; 32] {
-    [u8::try_from(removed.0).unwrap_or(u8::MAX).wrapping_add(FIRST_RECEIPT_KEY[0]); 32]
 }

@@ -1,17 +1,12 @@
-//! The event queue of the discrete-event simulation, and the messages that events carry.
-//! `SimWorld::run` pops the events in the order of their true time. Events with the same time keep
-//! the order in which they were pushed, so a run is deterministic.
-
-use std::cmp::Ordering;
-use std::collections::BinaryHeap;
+//! The events of the discrete-event simulation, and the messages that they carry. `SimWorld::run` pops
+//! them in the order of their true time.
 
 use leasehold_grantor::AutonomyRecord;
-use leasehold_grantor::message::CheckoutItem;
-use leasehold_leader::allocator::message::{HeartbeatRequest, OpenLeaseRequest};
-use leasehold_ledger::id::{NodeId, PoolId};
-use leasehold_messages::{Denial, LedgerOperation, PeerResponse, Recall};
+use leasehold_ledger::id::PoolId;
+use leasehold_machines::clock::{MS, TrueTime};
+use leasehold_machines::{EngineRequest, GrantorRequest, LeaderRequest};
+use leasehold_messages::{Denial, PeerResponse, Recall};
 
-use crate::clock::{MS, TrueTime};
 use crate::fault::SimFault;
 use crate::last_renewal::EndedCall;
 use crate::sdk::SdkEvent;
@@ -149,29 +144,7 @@ pub(crate) enum FinalCheckStep {
 #[derive(Clone, Debug)]
 pub(crate) struct EngineEnvelope {
     pub(crate) rpc_id: RpcId,
-    pub(crate) request: SimEngineRequest,
-}
-
-#[derive(Clone, Debug)]
-pub(crate) enum SimEngineRequest {
-    Checkout(CheckoutItem),
-    /// A checkout for a call whose license, with this receipt, has lapsed.
-    Replace {
-        item: CheckoutItem,
-        receipt: Vec<u8>,
-    },
-    Renew {
-        receipt: Vec<u8>,
-        age_ms: u64,
-    },
-    LastRenewal {
-        receipt: Vec<u8>,
-        age_ms: u64,
-    },
-    Checkin {
-        receipt: Vec<u8>,
-        is_unbroken: bool,
-    },
+    pub(crate) request: EngineRequest,
 }
 
 #[derive(Clone, Debug)]
@@ -198,22 +171,17 @@ pub(crate) enum SimPeerMessage {
 
 #[derive(Clone, Debug)]
 pub(crate) enum SimPeerRequest {
-    Open(OpenLeaseRequest),
-    Heartbeat(Box<HeartbeatRequest>),
-    Operate { node: NodeId, operation: LedgerOperation },
-    HandOver { receipt: Vec<u8>, to: NodeId },
+    ToLeader(LeaderRequest),
+    ToGrantor(GrantorRequest),
     Recall { recalls: Vec<Recall> },
-    Checkin { receipt: Vec<u8> },
 }
 
 impl SimPeerRequest {
     /// How long the sender waits for a response, as a real node does.
     pub(crate) fn timeout(&self) -> TrueTime {
         match self {
-            SimPeerRequest::Open(_)
-            | SimPeerRequest::Heartbeat(_)
-            | SimPeerRequest::Operate { .. } => 3_000 * MS,
-            SimPeerRequest::HandOver { .. } | SimPeerRequest::Checkin { .. } => 700 * MS,
+            SimPeerRequest::ToLeader(_) => 3_000 * MS,
+            SimPeerRequest::ToGrantor(_) => 700 * MS,
             SimPeerRequest::Recall { .. } => 300 * MS,
         }
     }
@@ -225,50 +193,4 @@ pub(crate) enum SimPeerResponse {
     ToGrantor(PeerResponse),
     /// The response to a recall: how many units of each pool the node is returning.
     Recalled(Vec<(PoolId, u64)>),
-}
-
-#[derive(Debug, Default)]
-pub(crate) struct SimEventQueue {
-    heap: BinaryHeap<ScheduledEvent>,
-    last_number: u64,
-}
-
-#[derive(Debug)]
-struct ScheduledEvent {
-    at: TrueTime,
-    /// Orders events with the same time.
-    number: u64,
-    event: SimEvent,
-}
-
-impl SimEventQueue {
-    pub(crate) fn push(&mut self, at: TrueTime, event: SimEvent) {
-        self.last_number += 1;
-        self.heap.push(ScheduledEvent { at, number: self.last_number, event });
-    }
-
-    pub(crate) fn pop(&mut self) -> Option<(TrueTime, SimEvent)> {
-        self.heap.pop().map(|scheduled| (scheduled.at, scheduled.event))
-    }
-}
-
-impl PartialEq for ScheduledEvent {
-    fn eq(&self, other: &Self) -> bool {
-        self.cmp(other) == Ordering::Equal
-    }
-}
-
-impl Eq for ScheduledEvent {}
-
-impl PartialOrd for ScheduledEvent {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl Ord for ScheduledEvent {
-    /// The order is reversed, because the heap returns the greatest element first.
-    fn cmp(&self, other: &Self) -> Ordering {
-        (other.at, other.number).cmp(&(self.at, self.number))
-    }
 }

@@ -6,8 +6,9 @@
 use leasehold_ledger::command::Command;
 use leasehold_ledger::id::SiteName;
 use leasehold_ledger::{ActivationCause, SetState};
+use leasehold_machines::clock::{MS, TrueTime};
+use leasehold_machines::commands::resume_command;
 
-use crate::clock::{MS, TrueTime};
 use crate::event::SimEvent;
 use crate::fault::{FailoverOrder, SimFault};
 use crate::mutation::Mutation;
@@ -36,7 +37,7 @@ impl SimWorld {
                 Command::DrainSite { site: self.entitlements.site(site), for_ms }
             }
             FailoverOrder::Resume { site } => {
-                match self.resume_command(&self.entitlements.site(site)) {
+                match resume_command(&self.raft.ledger, &self.entitlements.site(site)) {
                     Some(resume) => resume,
                     None => return,
                 }
@@ -45,20 +46,11 @@ impl SimWorld {
         self.append(vec![command], None);
     }
 
-    /// The command that ends the drain of a site. `None` if the site is not drained.
-    fn resume_command(&self, site: &SiteName) -> Option<Command> {
-        let (name, site_state) = self.raft.ledger.sites().find(|(name, _)| *name == site)?;
-        Some(Command::ResumeSite {
-            site: name.clone(),
-            drain: site_state.drain.as_ref()?.operator_override.number,
-        })
-    }
-
     /// The commands that undo all orders, after the last fault.
     pub(crate) fn undo_order_commands(&self) -> Vec<Command> {
         let ledger = &self.raft.ledger;
         let mut commands: Vec<Command> =
-            ledger.sites().filter_map(|(site, _)| self.resume_command(site)).collect();
+            ledger.sites().filter_map(|(site, _)| resume_command(ledger, site)).collect();
         let set = self.entitlements.backup_set();
         let is_by_operator =
             |cause: &ActivationCause| matches!(cause, ActivationCause::Operator { .. });

@@ -4,8 +4,8 @@
 
 use leasehold_ledger::command::Command;
 use leasehold_ledger::time::Timings;
+use leasehold_machines::clock::{MS, SECOND, TrueTime};
 
-use crate::clock::{MS, SECOND, TrueTime};
 use crate::event::{EngineIndex, MachineIndex};
 use crate::plan::{Aim, FaultProfile, RunPlan};
 use crate::rng::SeededRng;

@@ -5,8 +5,8 @@
 
 use leasehold_ledger::command::Command;
 use leasehold_ledger::time::Timings;
+use leasehold_machines::clock::{MS, SECOND, TrueTime};
 
-use crate::clock::{MS, SECOND, TrueTime};
 use crate::engine::EngineStage;
 use crate::event::{MachineIndex, ProcessIndex, SimEvent};
 use crate::fault::{FaultTarget, SimFault, stutter_ms};
@@ -436,7 +436,7 @@ impl SimWorld {
         }
         self.event_counts.count("fault two processes under one node id");
         let site = self.machines[original].site.clone();
-        let duplicate = self.add_machine(node, site);
+        let duplicate = self.add_machine(node, site, self.machines[original].role);
         self.machines[duplicate].disk = self.machines[original].disk.clone();
         self.machines[original].is_retired = true;
         self.machines[original].health.replaced_at = Some(self.now);

@@ -14,11 +14,11 @@ use leasehold_grantor::EngineSlot;
 use leasehold_grantor::message::CheckoutItem;
 use leasehold_ledger::command::Command;
 use leasehold_ledger::id::{ClientId, FeatureId, NodeId, RequestId};
+use leasehold_machines::clock::{MS, SECOND, TrueTime};
+use leasehold_machines::commands::{parse, removal_commands};
 use leasehold_messages::FeatureUnits;
 
-use crate::clock::{MS, SECOND, TrueTime};
 use crate::engine::EngineStage;
-use crate::entitlements::{node_name, parse, removal_commands};
 use crate::event::{FinalCheckStep, SimEvent};
 use crate::tenants::PROBED_TENANTS;
 use crate::world::SimWorld;
@@ -118,9 +118,7 @@ impl SimWorld {
         for machine in self.members() {
             let host = &self.machines[machine];
             if ledger.node(host.node).is_none() {
-                let node = host.node;
-                let name = node_name(host.node);
-                commands.push(Command::Admit { node, site: host.site.clone(), name });
+                commands.extend(host.admission_commands());
             }
         }
         commands.extend(self.undo_order_commands());

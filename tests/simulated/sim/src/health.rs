@@ -7,8 +7,8 @@
 //! recover from the last one.
 
 use leasehold_ledger::LeaseRecord;
+use leasehold_machines::clock::{MS, SECOND, TrueTime};
 
-use crate::clock::{MS, SECOND, TrueTime};
 use crate::event::{MachineIndex, ProcessIndex};
 use crate::network::NetworkPeer;
 use crate::process::SimProcess;

@@ -3,10 +3,11 @@
 //! license is valid, the check-in says so, and frees the units even if their node has crashed.
 
 use leasehold_ledger::time::Moment;
+use leasehold_machines::EngineRequest;
+use leasehold_machines::clock::{MS, TrueTime};
 
-use crate::clock::{MS, TrueTime};
 use crate::engine::{EngineRpc, LicensedCall, NodeSlot, RpcKind};
-use crate::event::{EngineIndex, SimEngineRequest, SimEngineResponse, SimEvent};
+use crate::event::{EngineIndex, SimEngineResponse, SimEvent};
 use crate::plan::REQUEST_TIMEOUT;
 use crate::world::SimWorld;
 
@@ -38,9 +39,10 @@ impl SimWorld {
         if call.valid_until <= moment || self.is_healed {
             return self.check_in(engine, call.receipt, call.node);
         }
-        let request = SimEngineRequest::LastRenewal {
+        let request = EngineRequest::LastRenewal {
             receipt: call.receipt.clone(),
             age_ms: moment.since(call.sent).max(1),
+            uncounted_ms: 0,
         };
         let node = call.node;
         self.send_engine_request(

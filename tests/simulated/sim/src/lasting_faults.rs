@@ -3,8 +3,8 @@
 //! for them to return. `judge` says which calls and callers the core must serve.
 
 use leasehold_ledger::id::NodeId;
+use leasehold_machines::clock::{MS, TrueTime};
 
-use crate::clock::{MS, TrueTime};
 use crate::engine::EngineStage;
 use crate::event::{FinalCheckStep, MachineIndex};
 use crate::fault::{FaultTarget, SimFault};

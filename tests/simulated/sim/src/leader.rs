@@ -10,9 +10,10 @@ use leasehold_leader::allocator::Allocator;
 use leasehold_leader::allocator::message::AllocatorEffect;
 use leasehold_ledger::id::{NodeId, PoolId};
 use leasehold_ledger::time::Moment;
+use leasehold_machines::LeaderRequest;
+use leasehold_machines::clock::MS;
 use leasehold_messages::{HeartbeatAck, PeerResponse, ResponseTicket};
 
-use crate::clock::MS;
 use crate::event::{
     ProcessIndex, RpcId, SimEvent, SimPeerMessage, SimPeerRequest, SimPeerResponse,
 };
@@ -39,7 +40,7 @@ impl SimWorld {
         process: ProcessIndex,
         from: ProcessIndex,
         rpc_id: RpcId,
-        request: SimPeerRequest,
+        request: LeaderRequest,
     ) {
         let now = self.clock_of(process);
         // Under two mutations, the simulator answers in place of the allocator.
@@ -57,23 +58,7 @@ impl SimWorld {
         leader_state.last_ticket += 1;
         let ticket = leader_state.last_ticket;
         leader_state.requesters.insert(ticket, (from, rpc_id));
-        match request {
-            SimPeerRequest::Open(request) => {
-                leader_state.allocator.handle_open(now, &receiver.replica, request, ticket);
-            }
-            SimPeerRequest::Heartbeat(mut request) => {
-                if self.mutation == Some(Mutation::OneWayHeartbeatsCommitted) {
-                    request.last_answered_seq = request.seq;
-                }
-                leader_state.allocator.handle_heartbeat(now, &receiver.replica, *request, ticket);
-            }
-            SimPeerRequest::Operate { node, operation } => {
-                leader_state.allocator.handle_operate(&receiver.replica, node, operation, ticket);
-            }
-            SimPeerRequest::HandOver { .. }
-            | SimPeerRequest::Recall { .. }
-            | SimPeerRequest::Checkin { .. } => {}
-        }
+        request.deliver(&mut leader_state.allocator, now, &receiver.replica, ticket);
     }
 
     pub(crate) fn tick_allocator(&mut self, process: ProcessIndex) {
@@ -320,13 +305,13 @@ impl SimWorld {
     fn answer_from_memory(
         &self,
         process: ProcessIndex,
-        request: &SimPeerRequest,
+        request: &LeaderRequest,
     ) -> Option<PeerResponse> {
         if self.mutation != Some(Mutation::HeartbeatsAcknowledgedFromMemory) {
             return None;
         }
         self.processes[process].leader_state.as_ref()?;
-        let SimPeerRequest::Heartbeat(heartbeat) = request else { return None };
+        let LeaderRequest::Heartbeat(heartbeat) = request else { return None };
         let view = self.processes[process].replica.ledger.view(heartbeat.node);
         let live = view.live && view.newest_epoch == heartbeat.epoch;
         Some(PeerResponse::Heartbeat(HeartbeatAck { live, is_renewed: true, view }))

@@ -16,9 +16,9 @@ use leasehold_ledger::command::{
 };
 use leasehold_ledger::id::{AllocationId, CheckoutId, Epoch, FeatureId, PoolId};
 use leasehold_ledger::{AllocationState, FrozenLease, Ledger, NotServedReason, Pool};
+use leasehold_machines::clock::{MS, SECOND, TrueTime};
 use leasehold_messages::{Denial, DenialKind, FeatureUnits};
 
-use crate::clock::{MS, SECOND, TrueTime};
 use crate::engine::EngineStage;
 use crate::event::ProcessIndex;
 use crate::process::ReceivedRequest;

@@ -10,7 +10,6 @@
 //! |---|---|
 //! | `plan`, `fault` | the cluster and the faults that follow from a seed |
 //! | `world`, `event` | the loop and its queue |
-//! | `clock` | true time, and the clocks that machines read |
 //! | `network`, `raft` | messages; an abstract replicated log |
 //! | `process`, `leader`, `wake` | a node: grantor, replica and allocator |
 //! | `engine`, `engine_responses`, `last_renewal`, `roaming` | an engine that follows the API's rules in code of its own |
@@ -32,7 +31,7 @@
 //! | `service` | a simulation that counts the callers whom a fault costs their license |
 //! | `life` | a simulation of two data centers through renewals, purchases and maintenance |
 //! | `witness` | a simulation that compares the cluster's numbers with what engines saw |
-//! | `memory_cluster`, `testbed` | the simpler cluster of `machines`, on which `crowd`, `service`, `life`, `witness` and the scenes run |
+//! | `testbed` | the simpler cluster of `leasehold_machines` with engines, on which `crowd`, `service`, `life`, `witness` and the scenes run |
 //! | `runner`, `results` | many seeds on all cores, and their results |
 //!
 //! **Not simulated:** Raft, whose guarantees are assumed; disks; wire formats.
@@ -40,7 +39,6 @@
 mod call_mutations;
 mod checks;
 mod claim_checks;
-mod clock;
 mod coverage;
 pub mod crowd;
 mod engine;
@@ -60,9 +58,6 @@ mod leader;
 mod lease_checks;
 pub mod life;
 mod members;
-#[path = "../../machines/tests/machines/memory_cluster/mod.rs"]
-#[expect(dead_code, reason = "only the tests in `machines` use all of it")]
-mod memory_cluster;
 mod message_mutations;
 mod metering;
 mod mutation;

@@ -4,9 +4,9 @@
 
 use leasehold_ledger::command::Command;
 use leasehold_ledger::id::{Epoch, NodeId};
+use leasehold_machines::clock::{MS, TrueTime};
+use leasehold_machines::commands::removal_commands;
 
-use crate::clock::{MS, TrueTime};
-use crate::entitlements::{node_name, removal_commands};
 use crate::event::{MachineIndex, SimEvent};
 use crate::fault::{FaultTarget, MembershipFault, SimFault};
 use crate::world::SimWorld;
@@ -68,9 +68,8 @@ impl SimWorld {
         host.record = None;
         host.health.replaced_at = Some(self.now);
         host.predecessors.clear();
-        let admit =
-            Command::Admit { node: new_node, site: host.site.clone(), name: node_name(new_node) };
-        self.append([&removal_commands(old_node)[..], &[admit]].concat(), None);
+        let admission = host.admission_commands();
+        self.append([&removal_commands(old_node)[..], &admission].concat(), None);
         // Engines reach the new node at the address of the old one.
         for engine in &mut self.engines {
             for listed in engine.nodes.iter_mut().filter(|listed| **listed == old_node) {

@@ -11,11 +11,9 @@ use leasehold_ledger::id::CheckoutId;
 use leasehold_ledger::testing::fixture::set_level;
 use leasehold_ledger::units::Units;
 use leasehold_ledger::{AllocationState, Ledger, Level, NodeView};
-use leasehold_messages::{
-    LedgerOperation, OpenLeaseOutcome, OpenLeaseResponse, OperationResponse, PeerResponse,
-};
+use leasehold_machines::LeaderRequest;
+use leasehold_messages::{OpenLeaseOutcome, OpenLeaseResponse, OperationResponse, PeerResponse};
 
-use crate::event::SimPeerRequest;
 use crate::mutation::Mutation;
 use crate::tenants::tampering;
 use crate::world::SimWorld;
@@ -148,11 +146,11 @@ impl SimWorld {
 
     /// Under the mutation `SameEpochAfterRestart`, answers a request for a lease with the lease of
     /// the previous process.
-    pub(crate) fn reuse_previous_epoch(&self, request: &SimPeerRequest) -> Option<PeerResponse> {
+    pub(crate) fn reuse_previous_epoch(&self, request: &LeaderRequest) -> Option<PeerResponse> {
         if self.mutation != Some(Mutation::SameEpochAfterRestart) {
             return None;
         }
-        let SimPeerRequest::Open(open) = request else { return None };
+        let LeaderRequest::Open(open) = request else { return None };
         let lease = self.raft.ledger.node(open.node)?.lease.as_ref()?;
         if !lease.live || lease.process == open.process {
             return None;
@@ -164,20 +162,29 @@ impl SimWorld {
         }))
     }
 
-    /// Under the mutation `UsedUnitsReturned`, a grantor returns all units of an allocation.
-    pub(crate) fn mutated_operation(&self, mut operation: LedgerOperation) -> LedgerOperation {
-        if self.mutation != Some(Mutation::UsedUnitsReturned) {
-            return operation;
-        }
-        for action in &mut operation.actions {
-            if let AllocationAction::Return { allocation, units } = action
-                && let Some(stored) = self.raft.ledger.allocation(*allocation)
-                && stored.state == AllocationState::Live
-            {
-                *units = stored.units.max(Units::ONE);
+    pub(crate) fn mutate_request(&self, request: &mut LeaderRequest) {
+        let ledger = &self.raft.ledger;
+        match (self.mutation, request) {
+            // The holder of the node's lease counts as ended, even if it still runs.
+            (Some(Mutation::PredecessorDeclaredEnded), LeaderRequest::Open(open)) => {
+                open.ended_processes =
+                    Vec::from_iter(ledger.lease(open.node).map(|lease| lease.process));
             }
+            (Some(Mutation::OneWayHeartbeatsCommitted), LeaderRequest::Heartbeat(heartbeat)) => {
+                heartbeat.last_answered_seq = heartbeat.seq;
+            }
+            (Some(Mutation::UsedUnitsReturned), LeaderRequest::Operate { operation, .. }) => {
+                for action in &mut operation.actions {
+                    if let AllocationAction::Return { allocation, units } = action
+                        && let Some(stored) = ledger.allocation(*allocation)
+                        && stored.state == AllocationState::Live
+                    {
+                        *units = stored.units.max(Units::ONE);
+                    }
+                }
+            }
+            _ => {}
         }
-        operation
     }
 
     /// Under the mutation `UsedUnitsClosed`, a node that stops reports that none of its units are

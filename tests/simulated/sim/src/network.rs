@@ -7,10 +7,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::clock::{MS, SECOND, TrueTime};
+use leasehold_machines::EngineRequest;
+use leasehold_machines::clock::{MS, SECOND, TrueTime};
+
 use crate::event::{
-    EngineEnvelope, EngineIndex, MachineIndex, ProcessIndex, RpcId, SimEngineRequest,
-    SimEngineResponse, SimEvent, SimPeerMessage,
+    EngineEnvelope, EngineIndex, MachineIndex, ProcessIndex, RpcId, SimEngineResponse, SimEvent,
+    SimPeerMessage,
 };
 use crate::plan::DelayRange;
 use crate::world::SimWorld;
@@ -111,7 +113,7 @@ impl SimWorld {
         from: EngineIndex,
         to: MachineIndex,
         rpc_id: RpcId,
-        request: SimEngineRequest,
+        request: EngineRequest,
     ) {
         let message = EngineEnvelope { rpc_id, request };
         let event = SimEvent::AtMachine { machine: to, from, message };

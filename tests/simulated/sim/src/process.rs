@@ -7,33 +7,33 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use leasehold_grantor::message::{
-    CheckoutItem, CheckoutLifetime, EngineUsage, GrantorEffect, GrantorResponse,
-};
+use leasehold_grantor::Grantor;
+use leasehold_grantor::message::{CheckoutItem, CheckoutLifetime, GrantorEffect, GrantorResponse};
 use leasehold_grantor::receipt::Receipt;
-use leasehold_grantor::{Grantor, GrantorConfig};
-use leasehold_leader::allocator::message::{HeartbeatRequest, OpenLeaseRequest};
 use leasehold_ledger::command::Command;
 use leasehold_ledger::id::{
     CheckoutId, ClientId, Epoch, NodeId, PoolId, ProcessId, RequestId, TenantId,
 };
 use leasehold_ledger::time::{Moment, Now, Timings};
 use leasehold_ledger::{Catalog, Replica};
+use leasehold_machines::clock::{MS, TrueTime};
+use leasehold_machines::{
+    EngineRequest, GrantorRequest, LeaderRequest, NodeRequest, RequestSender,
+};
 use leasehold_messages::{
     DenialKind, FeatureUnits, OpenLeaseOutcome, OpenLeaseResponse, PeerRequest, PeerRequestKey,
     PeerResponse, ResponseTicket,
 };
 use leasehold_types::entitlement::Date;
 
-use crate::clock::{MS, TrueTime};
 use crate::event::{
-    EngineEnvelope, EngineIndex, MachineIndex, ProcessIndex, RpcId, SimEngineRequest,
-    SimEngineResponse, SimEvent, SimPeerMessage, SimPeerRequest, SimPeerResponse,
+    EngineEnvelope, EngineIndex, MachineIndex, ProcessIndex, RpcId, SimEngineResponse, SimEvent,
+    SimPeerMessage, SimPeerRequest, SimPeerResponse,
 };
 use crate::leader::SimLeaderState;
 use crate::mutation::Mutation;
 use crate::trace::debug_line;
-use crate::world::SimWorld;
+use crate::world::{SimMachine, SimWorld};
 
 #[derive(Debug)]
 pub(crate) struct SimProcess {
@@ -123,10 +123,10 @@ const DECISION_TIMEOUT_MS: u64 = 450;
 const MOVE_TIMEOUT_MS: u64 = 1_000;
 
 impl SimProcess {
-    pub(crate) fn new(machine: MachineIndex, config: GrantorConfig, id: ProcessId) -> Self {
+    pub(crate) fn new(machine: MachineIndex, host: &SimMachine, id: ProcessId) -> Self {
         Self {
             machine,
-            node: config.node,
+            node: host.node,
             id,
             ended_predecessors: Vec::new(),
             is_running: true,
@@ -138,7 +138,7 @@ impl SimProcess {
             replica: Replica::default(),
             applied: 0,
             is_apply_scheduled: false,
-            grantor: Grantor::new(config),
+            grantor: host.role.new_grantor(host.node, &host.site),
             catalog: Catalog::default(),
             elected: None,
             leader_state: None,
@@ -215,61 +215,41 @@ impl SimWorld {
         message: EngineEnvelope,
     ) {
         let now = self.clock_of(process);
-        let client = ClientId::ANYONE;
-        let no_usage = EngineUsage::default();
-        let reply_to = SimReplyTo::Engine { engine, rpc_id: message.rpc_id };
-        self.remember_renewal(engine, &message.request);
-        match message.request {
-            SimEngineRequest::Checkout(item) => {
-                let ticket = self.new_checkout_ticket(process, reply_to, &item);
-                self.processes[process].grantor.handle_checkout(now, item, ticket);
+        let EngineEnvelope { rpc_id, request } = message;
+        let reply_to = SimReplyTo::Engine { engine, rpc_id };
+        self.remember_renewal(engine, &request);
+        let ticket = match &request {
+            EngineRequest::Checkout(item) | EngineRequest::Replace { item, .. } => {
+                self.new_checkout_ticket(process, reply_to, item)
             }
-            SimEngineRequest::Replace { item, receipt } => {
-                let ticket = self.new_checkout_ticket(process, reply_to, &item);
-                let state = &mut self.processes[process];
-                state.grantor.handle_replacement(now, item, &receipt, ticket);
-                state.requests.entry(ticket).and_modify(|received| received.receipt = receipt);
-            }
-            SimEngineRequest::Renew { receipt, age_ms } => {
-                let ticket = self.new_ticket(process, reply_to, MOVE_TIMEOUT_MS);
-                let early_denial = self.early_denial(process, &receipt);
-                let state = &mut self.processes[process];
-                state
-                    .requests
-                    .entry(ticket)
-                    .and_modify(|received| received.receipt.clone_from(&receipt));
-                match early_denial {
-                    None => {
-                        let may_claim = self.plan.has_unlimited_sets;
-                        let unclaimed =
-                            |grantor: &Grantor| may_claim.then(|| grantor.status().unclaimed_units);
-                        let unclaimed_before = unclaimed(&state.grantor);
-                        state
-                            .grantor
-                            .handle_renew(now, client, &receipt, age_ms, &no_usage, ticket);
-                        if unclaimed(&state.grantor) < unclaimed_before {
-                            self.check_claim(process, &receipt);
-                        }
-                    }
-                    Some(reason) => {
-                        self.send_answer(process, ticket, GrantorResponse::Denied(reason.into()));
-                    }
-                }
-            }
-            SimEngineRequest::LastRenewal { receipt, age_ms } => {
-                let ticket = self.new_ticket(process, reply_to, MOVE_TIMEOUT_MS);
-                let grantor = &mut self.processes[process].grantor;
-                let uncounted_ms = 0;
-                grantor.handle_last_renewal(now, client, &receipt, age_ms, uncounted_ms, ticket);
-            }
-            SimEngineRequest::Checkin { receipt, is_unbroken } => {
-                let ticket = self.new_ticket(process, reply_to, MOVE_TIMEOUT_MS);
-                let grantor = &mut self.processes[process].grantor;
-                if is_unbroken {
-                    grantor.handle_unbroken_checkin(now, client, &receipt, &no_usage, ticket);
-                } else {
-                    grantor.handle_checkin(now, client, &receipt, &no_usage, ticket);
-                }
+            EngineRequest::Renew { .. }
+            | EngineRequest::LastRenewal { .. }
+            | EngineRequest::Checkin { .. } => self.new_ticket(process, reply_to, MOVE_TIMEOUT_MS),
+        };
+        if let EngineRequest::Replace { receipt, .. } | EngineRequest::Renew { receipt, .. } =
+            &request
+        {
+            let received = self.processes[process].requests.entry(ticket);
+            received.and_modify(|received| received.receipt.clone_from(receipt));
+        }
+        let renewed = if let EngineRequest::Renew { receipt, .. } = &request {
+            Some(receipt.clone())
+        } else {
+            None
+        };
+        if let Some(reason) =
+            renewed.as_ref().and_then(|receipt| self.early_denial(process, receipt))
+        {
+            self.send_answer(process, ticket, GrantorResponse::Denied(reason.into()));
+        } else {
+            let may_claim = renewed.filter(|_| self.plan.has_unlimited_sets);
+            let unclaimed =
+                |grantor: &Grantor| may_claim.as_ref().map(|_| grantor.status().unclaimed_units);
+            let grantor = &mut self.processes[process].grantor;
+            let unclaimed_before = unclaimed(grantor);
+            request.deliver(grantor, now, ClientId::ANYONE, ticket);
+            if unclaimed(grantor) < unclaimed_before {
+                self.check_claim(process, &may_claim.unwrap_or_default());
             }
         }
         self.run_until_idle(process);
@@ -302,15 +282,15 @@ impl SimWorld {
     ) {
         let now = self.clock_of(process);
         match request {
-            SimPeerRequest::Open(_)
-            | SimPeerRequest::Heartbeat(_)
-            | SimPeerRequest::Operate { .. } => {
-                self.on_allocator_request(process, from, rpc_id, request);
+            SimPeerRequest::ToLeader(request) => {
+                self.on_allocator_request(process, from, rpc_id, request)
             }
-            SimPeerRequest::HandOver { receipt, to } => {
-                let reply_to = SimReplyTo::Peer { process: from, rpc_id };
-                let ticket = self.new_ticket(process, reply_to, u64::MAX);
-                self.processes[process].grantor.handle_hand_over(now, &receipt, to, ticket);
+            SimPeerRequest::ToGrantor(request) => {
+                let wait_ms =
+                    if matches!(request, GrantorRequest::HandOver { .. }) { u64::MAX } else { 0 };
+                let ticket =
+                    self.new_ticket(process, SimReplyTo::Peer { process: from, rpc_id }, wait_ms);
+                request.deliver(&mut self.processes[process].grantor, now, ticket);
             }
             SimPeerRequest::Recall { recalls } => {
                 let is_ignored = self.mutation == Some(Mutation::RecallsIgnored);
@@ -319,11 +299,6 @@ impl SimWorld {
                 self.trace(|| format!("process {process} returns {returning:?} for {recalls:?}"));
                 let response = SimPeerResponse::Recalled(returning);
                 self.send_to_process(process, from, SimPeerMessage::Response { rpc_id, response });
-            }
-            SimPeerRequest::Checkin { receipt } => {
-                let reply_to = SimReplyTo::Peer { process: from, rpc_id };
-                let ticket = self.new_ticket(process, reply_to, 0);
-                self.processes[process].grantor.handle_forwarded_checkin(now, &receipt, ticket);
             }
         }
     }
@@ -454,7 +429,6 @@ impl SimWorld {
 
     /// Sends an answer or a request of the grantor.
     pub(crate) fn perform_grantor_effect(&mut self, process: ProcessIndex, effect: GrantorEffect) {
-        let SimProcess { node, id, leader, .. } = self.processes[process];
         // Heartbeats are left out of the trace.
         if let GrantorEffect::SendRequest(request) = &effect
             && !matches!(request, PeerRequest::Heartbeat { .. })
@@ -469,43 +443,31 @@ impl SimWorld {
             GrantorEffect::SendRequest(request) => request,
         };
         let key = request.key();
-        let (to, request) = match request {
-            PeerRequest::OpenLease { after } => {
-                let predecessors = self.processes[process].ended_predecessors.clone();
-                let ended_processes = self.mutated_predecessors(process, predecessors);
-                let has_surrendered = self.processes[process].grantor.has_surrendered();
-                let open =
-                    OpenLeaseRequest { node, process: id, after, ended_processes, has_surrendered };
-                (leader, SimPeerRequest::Open(open))
-            }
-            PeerRequest::Heartbeat { epoch, seq, last_answered_seq, since, report } => {
-                if !report.autonomy.activations.is_empty() {
+        let state = &self.processes[process];
+        let sender = RequestSender {
+            node: state.node,
+            process: state.id,
+            ended_processes: &state.ended_predecessors,
+            grantor: Some(&state.grantor),
+            applied: Some(state.replica.ledger.checkpoint()),
+        };
+        let (to, request) = match NodeRequest::new(&sender, request) {
+            NodeRequest::ToLeader(mut request) => {
+                self.mutate_request(&mut request);
+                if let LeaderRequest::Operate { operation, .. } = &request {
+                    self.processes[process].operation_in_flight =
+                        Some((operation.epoch, operation.number));
+                } else if let LeaderRequest::Heartbeat(heartbeat) = &request
+                    && !heartbeat.report.autonomy.activations.is_empty()
+                {
                     self.note_activation(process, true);
                 }
-                let applied = Some(self.processes[process].replica.ledger.checkpoint());
-                let heartbeat = HeartbeatRequest {
-                    node,
-                    epoch,
-                    seq,
-                    last_answered_seq,
-                    since,
-                    applied,
-                    report: *report,
-                };
-                (leader, SimPeerRequest::Heartbeat(Box::new(heartbeat)))
+                (self.processes[process].leader, SimPeerRequest::ToLeader(request))
             }
-            PeerRequest::Operate(operation) => {
-                let operation = self.mutated_operation(operation);
-                self.processes[process].operation_in_flight =
-                    Some((operation.epoch, operation.number));
-                (leader, SimPeerRequest::Operate { node, operation })
-            }
-            PeerRequest::HandOver { from, receipt, .. } => {
-                (self.process_of(from), SimPeerRequest::HandOver { receipt, to: node })
-            }
-            PeerRequest::ForwardCheckin { to, receipt, .. } => {
-                self.event_counts.count("check-in forwarded");
-                (self.process_of(to), SimPeerRequest::Checkin { receipt })
+            NodeRequest::ToGrantor(node, request) => {
+                let is_checkin = matches!(request, GrantorRequest::Checkin { .. });
+                self.event_counts.add("check-in forwarded", is_checkin.into());
+                (self.process_of(node), SimPeerRequest::ToGrantor(request))
             }
         };
         self.send_peer_request(process, to, request, AwaitedResponse::ByGrantor(key));

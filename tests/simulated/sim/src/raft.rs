@@ -11,8 +11,8 @@
 use leasehold_ledger::command::{ActionOutcome, Command, CommandOutcome};
 use leasehold_ledger::id::NodeId;
 use leasehold_ledger::{Checkpoint, Ledger, check_transition};
+use leasehold_machines::clock::{MS, SECOND, TrueTime};
 
-use crate::clock::{MS, SECOND, TrueTime};
 use crate::event::{MachineIndex, ProcessIndex, SimEvent};
 use crate::fault::{FaultTarget, SimFault};
 use crate::network::NetworkPeer;

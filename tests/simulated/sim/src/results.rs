@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
+use leasehold_machines::clock::SECOND;
 use leasehold_results::{LayerResults, MutationResult};
 
-use crate::clock::SECOND;
 use crate::coverage::known_kinds;
 use crate::judge::LOST_CALL_PREFIX;
 use crate::runner::{SeedReport, SeedsSummary};

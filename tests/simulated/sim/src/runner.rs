@@ -11,9 +11,9 @@ use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use leasehold_machines::clock::TrueTime;
 use leasehold_results::{MutationResult, revision};
 
-use crate::clock::TrueTime;
 use crate::event_counts::EventCounts;
 use crate::metering;
 use crate::mutation::Mutation;

@@ -2,7 +2,7 @@
 //! design, to test that the simulator detects that. `mutation` lists and describes them all.
 
 use leasehold_ledger::command::Command;
-use leasehold_ledger::id::{AllocationId, ProcessId};
+use leasehold_ledger::id::AllocationId;
 use leasehold_ledger::time::{Moment, Timings};
 use leasehold_ledger::{AllocationState, Catalog, FrozenLease, Replica, SetState};
 use leasehold_messages::PeerRequestKey;
@@ -84,22 +84,6 @@ impl SimWorld {
             }
         }
         PeerRequestKey::Heartbeat { epoch, seq: newest_seq }
-    }
-
-    /// Under the mutation `PredecessorDeclaredEnded`, a process reports the holder of its node's
-    /// lease as ended, even if that one still runs.
-    pub(crate) fn mutated_predecessors(
-        &self,
-        process: ProcessIndex,
-        ended_processes: Vec<ProcessId>,
-    ) -> Vec<ProcessId> {
-        if self.mutation != Some(Mutation::PredecessorDeclaredEnded) {
-            return ended_processes;
-        }
-        let Some(node) = self.raft.ledger.node(self.processes[process].node) else {
-            return ended_processes;
-        };
-        node.lease.iter().map(|lease| lease.process).collect()
     }
 
     /// Proposes commands in the leader's name that its allocator would propose only later, or

@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 
 use leasehold_grantor::message::CheckoutItem;
 use leasehold_ledger::id::{FeatureId, PoolId, SiteName};
+use leasehold_machines::clock::{MS, SECOND, TrueTime};
 use leasehold_messages::{FeatureUnits, ResponseTicket};
 
-use crate::clock::{MS, SECOND, TrueTime};
 use crate::engine::{EngineRpc, EngineStage};
 use crate::event::{EngineIndex, ProcessIndex, RpcId};
 use crate::network::DeliveryOutcome;

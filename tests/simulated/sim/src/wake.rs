@@ -3,8 +3,8 @@
 //! delivers it. It also checks that a grantor does not spin, and answers each request in time.
 
 use leasehold_ledger::time::Moment;
+use leasehold_machines::clock::MS;
 
-use crate::clock::MS;
 use crate::event::{ProcessIndex, SimEvent};
 use crate::world::{SimWorld, UnobservedClockFaults};
 

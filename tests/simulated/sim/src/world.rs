@@ -8,21 +8,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use leasehold_grantor::AutonomyRecord;
 use leasehold_grantor::receipt::ReceiptKeyring;
-use leasehold_grantor::{AutonomyRecord, GrantorConfig};
+use leasehold_ledger::command::Command;
 use leasehold_ledger::id::{
     AllocationId, CheckoutId, Epoch, FeatureId, NodeId, PoolId, ProcessId, SiteName,
 };
 use leasehold_ledger::time::Moment;
 use leasehold_ledger::{ActivationCause, Ledger, SetTable};
+use leasehold_machines::clock::{LocalClock, MS, NOON_TO_MIDNIGHT_MS, SECOND, TrueTime};
+use leasehold_machines::commands::{admission_commands, node_name, receipt_keys};
+use leasehold_machines::{EventQueue, NodeRole};
 use leasehold_types::entitlement::Date;
 
-use crate::clock::{LocalClock, MS, NOON_TO_MIDNIGHT_MS, SECOND, TrueTime};
 use crate::engine::{EngineStage, NodeSlot, SimEngine};
-use crate::entitlements::{EntitlementGenerator, receipt_keys};
-use crate::event::{
-    EngineIndex, FinalCheckStep, MachineIndex, ProcessIndex, RpcId, SimEvent, SimEventQueue,
-};
+use crate::entitlements::EntitlementGenerator;
+use crate::event::{EngineIndex, FinalCheckStep, MachineIndex, ProcessIndex, RpcId, SimEvent};
 use crate::event_counts::EventCounts;
 use crate::health::MachineHealth;
 use crate::judge::JudgeNotes;
@@ -40,7 +41,7 @@ use crate::waiters::FairnessTracker;
 #[derive(Debug)]
 pub(crate) struct SimWorld {
     pub(crate) now: TrueTime,
-    pub(crate) queue: SimEventQueue,
+    pub(crate) queue: EventQueue<SimEvent>,
     pub(crate) rng: SeededRng,
     pub(crate) plan: RunPlan,
     pub(crate) event_counts: EventCounts,
@@ -125,6 +126,7 @@ pub(crate) struct SimWorld {
 pub(crate) struct SimMachine {
     pub(crate) node: NodeId,
     pub(crate) site: SiteName,
+    pub(crate) role: NodeRole,
     pub(crate) clock: LocalClock,
     pub(crate) process: Option<ProcessIndex>,
     pub(crate) disk: SimDisk,
@@ -160,6 +162,12 @@ pub(crate) struct UnobservedClockFaults {
     pub(crate) was_set_back: bool,
 }
 
+impl SimMachine {
+    pub(crate) fn admission_commands(&self) -> Vec<Command> {
+        admission_commands(self.node, node_name(self.node), &self.site, self.role)
+    }
+}
+
 impl SimWorld {
     pub(crate) fn new(seed: u64, mutation: Option<Mutation>, is_traced: bool) -> Self {
         let mut rng = SeededRng::new(seed);
@@ -167,7 +175,7 @@ impl SimWorld {
         let entitlements = EntitlementGenerator::new(&plan);
         let mut world = Self {
             now: 0,
-            queue: SimEventQueue::default(),
+            queue: EventQueue::default(),
             rng,
             event_counts: EventCounts::default(),
             raft: AbstractRaft::default(),
@@ -224,7 +232,7 @@ impl SimWorld {
         for index in 0..self.plan.machines {
             let site = self.entitlements.site(index % self.plan.sites);
             let node = NodeId(index as u64 + 1);
-            self.add_machine(node, site);
+            self.add_machine(node, site, NodeRole::Granting);
         }
         // An additional engine asks for all free units in the final check.
         for engine in 0..=self.plan.engines {
@@ -247,7 +255,12 @@ impl SimWorld {
         self.queue.push(self.plan.heal_at, SimEvent::FinalCheck(FinalCheckStep::Heal));
     }
 
-    pub(crate) fn add_machine(&mut self, node: NodeId, site: SiteName) -> MachineIndex {
+    pub(crate) fn add_machine(
+        &mut self,
+        node: NodeId,
+        site: SiteName,
+        role: NodeRole,
+    ) -> MachineIndex {
         let limit_ppm = i64::try_from(self.plan.initial_timings.clock_drift_ppm).unwrap_or(0);
         let mut clock = self.random_clock(limit_ppm);
         if let Some(at) = self.plan.last_day_ends_at {
@@ -259,6 +272,7 @@ impl SimWorld {
         self.machines.push(SimMachine {
             node,
             site,
+            role,
             clock,
             process: None,
             disk: SimDisk::default(),
@@ -325,11 +339,8 @@ impl SimWorld {
     /// `ended_processes` have ended.
     pub(crate) fn start_process(&mut self, machine: MachineIndex, ended_processes: Vec<ProcessId>) {
         let process = self.processes.len();
-        let host = &self.machines[machine];
-        let config =
-            GrantorConfig { node: host.node, site: host.site.clone(), max_units_per_client: None };
         let id = ProcessId(self.rng.bytes16());
-        let mut new_process = SimProcess::new(machine, config, id);
+        let mut new_process = SimProcess::new(machine, &self.machines[machine], id);
         let host = &mut self.machines[machine];
         host.clock.unfreeze(self.now);
         host.clock_faults = UnobservedClockFaults::default();
@@ -392,9 +403,7 @@ impl SimWorld {
     fn defer_or_drop(&mut self, at: TrueTime, event: &SimEvent) -> bool {
         let process = match event {
             SimEvent::AtMachine { machine, .. }
-            | SimEvent::Sdk(
-                SdkEvent::AtMachine { machine, .. } | SdkEvent::ReportAtMachine { machine, .. },
-            ) => self.machines[*machine].process,
+            | SimEvent::Sdk(SdkEvent::AtMachine { machine, .. }) => self.machines[*machine].process,
             SimEvent::AtProcess { process, .. }
             | SimEvent::PeerTimeout { process, .. }
             | SimEvent::ProcessWake { process }

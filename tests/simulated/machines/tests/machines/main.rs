@@ -3,13 +3,13 @@
 //! engines at each node. The machines do no I/O, so these tests carry their messages and supply the
 //! time.
 
-mod cluster;
+mod clock;
 mod cost_table;
 mod costs;
 mod fuzz;
 mod golden;
 mod many_tenants;
-mod memory_cluster;
+mod measured_cluster;
 mod messages;
 mod queues;
 mod scale;

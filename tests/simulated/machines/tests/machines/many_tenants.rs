@@ -8,18 +8,21 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leasehold_grantor::EngineSlot;
-use leasehold_grantor::message::{CheckoutItem, EngineUsage, GrantorResponse};
-use leasehold_ledger::TenantCommand;
-use leasehold_ledger::command::{Command, CommandOutcome};
-use leasehold_ledger::id::{ClientId, NodeId, RequestId, TenantName};
-use leasehold_ledger::policy::{ANY_CLIENT, Policy, TenantRules};
+use leasehold_grantor::message::{CheckoutItem, GrantorResponse};
+use leasehold_ledger::command::CommandOutcome;
+use leasehold_ledger::policy::{ANY_CLIENT, TenantRules};
+use leasehold_ledger::time::Timings;
 use leasehold_ledger::units::Units;
-use leasehold_messages::{FeatureUnits, ResponseTicket};
+use leasehold_machines::EngineRequest;
+use leasehold_machines::commands::{parse, policy_command};
+use leasehold_messages::ResponseTicket;
 use sha2::{Digest, Sha256};
 
-use crate::cluster::{MeasuredCluster, delays, feature_id, thread_cpu_time};
 use crate::cost_table::{CostTable, kilobytes};
+use crate::measured_cluster::{
+    MeasuredCluster, checkin, checkout_item, cpu_time_of, delays, floating_sets, renewal,
+    with_autonomy,
+};
 
 const NODES: u64 = 5;
 const CAP: u64 = 5;
@@ -29,11 +32,10 @@ const MEAN_CALL_MS: f64 = 30_000.0;
 /// Three mean calls, after which the tenants are as full as they get.
 const WARM_UP_MS: u64 = 90_000;
 const RENEWAL_INTERVAL_MS: u64 = 10_000;
-const CLIENT: ClientId = ClientId(1);
 
 #[test]
 fn small_caps_deny_only_tenants_that_are_full() {
-    let counts = TenantLoad::start(20, 20, None).run(30_000);
+    let counts = TenantLoad::start(20, 20, false).run(30_000);
     assert!(counts.denied > 0 && counts.denied_below_cap == 0, "{counts:?}");
 }
 
@@ -55,7 +57,7 @@ fn cost_table() -> CostTable {
     let mut memory_kb = Vec::new();
     let mut loads = [200, 2_000].map(|tenants| {
         let before_kb = resident_kb();
-        let load = TenantLoad::start(tenants, 2, None);
+        let load = TenantLoad::start(tenants, 2, false);
         memory_kb.push(resident_kb() - before_kb);
         load
     });
@@ -84,8 +86,8 @@ fn denial_table() -> CostTable {
                   | 2 ms, with an autonomy | highest";
     let mut table = CostTable::new("by caps", header.to_owned());
     let runs =
-        [(2, None), (20, None), (80, None), (2, Some(900))].map(|(round_trip_ms, autonomy_s)| {
-            TenantLoad::start(1_000, round_trip_ms, autonomy_s).run(300_000)
+        [(2, false), (20, false), (80, false), (2, true)].map(|(round_trip_ms, has_autonomy)| {
+            TenantLoad::start(1_000, round_trip_ms, has_autonomy).run(300_000)
         });
     let mut add_row = |label, limit, measure: fn(RequestCounts) -> f64| {
         let values = runs.map(measure);
@@ -111,7 +113,6 @@ struct TenantLoad {
     now_ms: u64,
     next_arrival_ms: f64,
     random_draws: u64,
-    last_ticket: ResponseTicket,
     requests: BTreeMap<ResponseTicket, Caller>,
     /// By the time of their next renewal or their end.
     calls: BTreeMap<(u64, ResponseTicket), RunningCall>,
@@ -128,7 +129,7 @@ struct TenantUse {
 
 struct Caller {
     tenant: usize,
-    node: NodeId,
+    node: u64,
     arrived_ms: u64,
 }
 
@@ -157,12 +158,18 @@ impl RequestCounts {
 
 impl TenantLoad {
     /// Applies the policy, and warms up. Licenses are never short.
-    fn start(tenants: usize, round_trip_ms: u64, autonomy_s: Option<u64>) -> Self {
-        let mut cluster = MeasuredCluster::with_autonomy(NODES, 1, 100_000, autonomy_s);
-        let command = TenantCommand::SetPolicy { after: 0, policy: capped_policy(tenants) };
-        let started_at = thread_cpu_time();
-        assert_eq!(cluster.change_catalog(Command::Tenants(command)), CommandOutcome::Done);
-        let apply_ms = (thread_cpu_time() - started_at).as_secs_f64() * 1e3;
+    fn start(tenants: usize, round_trip_ms: u64, has_autonomy: bool) -> Self {
+        let sets = floating_sets("set", 0..1, 100_000);
+        let sets = if has_autonomy { with_autonomy("east", sets) } else { sets };
+        let mut cluster = MeasuredCluster::with_sets(NODES, Timings::default(), sets);
+        let names: Vec<String> = (0..tenants).map(tenant_name).collect();
+        let command =
+            policy_command(cluster.ledger(), names.iter().map(|name| (name.as_str(), capped())));
+        let apply_time = cpu_time_of(|| {
+            assert_eq!(cluster.apply(&[command]), [CommandOutcome::Done]);
+            cluster.run_until_idle();
+        });
+        let apply_ms = apply_time.as_secs_f64() * 1e3;
         cluster.delays = delays(round_trip_ms / 2);
         let mut load = Self {
             cluster,
@@ -170,13 +177,12 @@ impl TenantLoad {
             now_ms: 0,
             next_arrival_ms: 0.0,
             random_draws: 0,
-            last_ticket: 0,
             requests: BTreeMap::new(),
             calls: BTreeMap::new(),
             apply_ms,
         };
         load.run(WARM_UP_MS);
-        assert!(load.cluster.replica.ledger.unconfirmed_nodes().is_empty());
+        assert!(load.cluster.ledger().unconfirmed_nodes().is_empty());
         load.cluster.reset_measurements();
         load
     }
@@ -197,7 +203,7 @@ impl TenantLoad {
                 self.request_checkout();
             }
             self.cluster.tick(1);
-            while let Some((ticket, answer)) = self.cluster.driver.answers.pop_first() {
+            while let Some((ticket, answer)) = self.cluster.responses.pop_first() {
                 self.on_answer(ticket, answer, &mut counts);
             }
         }
@@ -206,20 +212,14 @@ impl TenantLoad {
 
     fn request_checkout(&mut self) {
         let tenant = self.random() as usize % self.tenants.len();
-        let node = NodeId(1 + u64::from(self.random()) % NODES);
-        self.last_ticket += 1;
-        let ticket = self.last_ticket;
+        let node = 1 + u64::from(self.random()) % NODES;
+        let ticket = self.cluster.new_tickets(1).start;
         let item = CheckoutItem {
-            request: RequestId(u128::from(ticket).to_be_bytes()),
-            client: CLIENT,
-            engine: EngineSlot::default(),
-            lines: vec![FeatureUnits { feature: feature_id(0), units: 1 }],
-            wait_ms: 0,
-            engine_build: None,
-            tenant: Some(tenant_name(tenant)),
+            tenant: Some(parse(&tenant_name(tenant))),
+            ..checkout_item(ticket, &[0], 0)
         };
         self.requests.insert(ticket, Caller { tenant, node, arrived_ms: self.now_ms });
-        self.cluster.with_grantor(node, |grantor, now| grantor.handle_checkout(now, item, ticket));
+        self.cluster.send(node, EngineRequest::Checkout(item), ticket);
     }
 
     fn on_answer(
@@ -251,18 +251,12 @@ impl TenantLoad {
     }
 
     fn renew_or_end(&mut self, ticket: ResponseTicket, call: RunningCall) {
-        let usage = EngineUsage::default();
         if call.ends_ms > self.now_ms {
-            self.cluster.with_grantor(call.caller.node, |grantor, now| {
-                grantor.handle_renew(
-                    now,
-                    CLIENT,
-                    &call.receipt,
-                    RENEWAL_INTERVAL_MS,
-                    &usage,
-                    ticket,
-                );
-            });
+            self.cluster.send(
+                call.caller.node,
+                renewal(&call.receipt, RENEWAL_INTERVAL_MS),
+                ticket,
+            );
             return self.schedule(ticket, call);
         }
         let tenant = &mut self.tenants[call.caller.tenant];
@@ -270,9 +264,7 @@ impl TenantLoad {
             tenant.full_until_ms = self.now_ms;
         }
         tenant.running -= 1;
-        self.cluster.with_grantor(call.caller.node, |grantor, now| {
-            grantor.handle_checkin(now, CLIENT, &call.receipt, &usage, ticket);
-        });
+        self.cluster.send(call.caller.node, checkin(&call.receipt), ticket);
     }
 
     fn schedule(&mut self, ticket: ResponseTicket, call: RunningCall) {
@@ -290,17 +282,13 @@ impl TenantLoad {
     }
 }
 
-fn capped_policy(tenants: usize) -> Policy {
-    let rules = TenantRules {
-        clients: [ANY_CLIENT.parse().unwrap()].into(),
-        cap: [("asr.*".parse().unwrap(), Units::new(CAP).unwrap())].into(),
-        ..TenantRules::default()
-    };
-    Policy { tenants: (0..tenants).map(|tenant| (tenant_name(tenant), rules.clone())).collect() }
+fn capped() -> TenantRules {
+    let cap = [(parse("asr.*"), Units::new(CAP).unwrap())].into();
+    TenantRules { clients: [parse(ANY_CLIENT)].into(), cap, ..TenantRules::default() }
 }
 
-fn tenant_name(tenant: usize) -> TenantName {
-    format!("tenant-{tenant:04}").parse().unwrap()
+fn tenant_name(tenant: usize) -> String {
+    format!("tenant-{tenant:04}")
 }
 
 /// The heap and stacks of this process.

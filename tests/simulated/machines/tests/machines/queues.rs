@@ -9,15 +9,14 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_grantor::EngineSlot;
-use leasehold_grantor::message::{CheckoutItem, EngineUsage, GrantorResponse};
-use leasehold_ledger::id::{ClientId, NodeId, PoolId, RequestId};
-use leasehold_messages::{DenialKind, FeatureUnits, ResponseTicket};
+use leasehold_grantor::message::{CheckoutItem, GrantorResponse};
+use leasehold_ledger::id::{ClientId, PoolId};
+use leasehold_machines::{ClusterMachine, EngineRequest};
+use leasehold_messages::{DenialKind, ResponseTicket};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use crate::cluster::{self, MeasuredCluster};
-use crate::memory_cluster::ClusterMachine;
+use crate::measured_cluster::{MeasuredCluster, checkin, checkout_item};
 
 const NODES: u64 = 3;
 const FEATURES: usize = 2;
@@ -122,25 +121,15 @@ impl QueueHarness {
 
     fn start_and_end_calls(&mut self) {
         for (ticket, (call, stage)) in (1..).zip(&mut self.calls) {
-            let node = NodeId(call.node);
             match stage {
                 CallStage::NotStarted if call.arrives_at <= self.now => {
-                    let item = checkout_item(ticket, call);
-                    self.cluster.with_grantor(node, |grantor, now| {
-                        grantor.handle_checkout(now, item, ticket)
-                    });
+                    let item = checkout_item(ticket, &call.features, call.wait_ms);
+                    let item = CheckoutItem { client: ClientId(ticket), ..item };
+                    self.cluster.send(call.node, EngineRequest::Checkout(item), ticket);
                     *stage = CallStage::Waiting;
                 }
                 CallStage::Running { receipt, until } if *until <= self.now => {
-                    self.cluster.with_grantor(node, |grantor, now| {
-                        grantor.handle_checkin(
-                            now,
-                            ClientId::ANYONE,
-                            receipt,
-                            &EngineUsage::default(),
-                            0,
-                        );
-                    });
+                    self.cluster.send(call.node, checkin(receipt), 0);
                     *stage = CallStage::Ended;
                 }
                 CallStage::NotStarted
@@ -158,7 +147,7 @@ impl QueueHarness {
                 let report = machine.grantor.as_ref().unwrap().status().report;
                 (machine.id.0, report.pool_use(pool).free)
             };
-            let reserve = self.cluster.replica.ledger.reserve(pool).get();
+            let reserve = self.cluster.ledger().reserve(pool).get();
             for (place, free) in
                 self.cluster.machines.iter().map(at_grantor).chain([(RESERVE, reserve)])
             {
@@ -198,8 +187,7 @@ impl QueueHarness {
         let mut granted = Vec::new();
         let longest_waits_ms = self.longest_waits_ms();
         for index in 0..self.calls.len() {
-            let Some(answer) = self.cluster.driver.answers.remove(&(index as ResponseTicket + 1))
-            else {
+            let Some(answer) = self.cluster.responses.remove(&(index as ResponseTicket + 1)) else {
                 continue;
             };
             let call = &self.calls[index].0;
@@ -288,7 +276,7 @@ impl QueueHarness {
     /// Units must not move back and forth between the nodes all the time.
     fn check_returns(&mut self) -> Result<(), TestCaseError> {
         let now = self.now;
-        let returned = std::mem::take(&mut self.cluster.driver.returned_units);
+        let returned = std::mem::take(&mut self.cluster.hooks.returned_units);
         self.returns.extend(returned.into_iter().map(|(pool, units)| (now, pool, units)));
         self.returns.retain(|(at, ..)| at + 1_000 > now);
         for pool in (0..FEATURES).map(|feature| PoolId(u32::try_from(feature).unwrap())) {
@@ -309,19 +297,6 @@ impl QueueHarness {
             prop_assert!(!is_starved, "{}: {call:?} waits although units are idle", self.now);
         }
         Ok(())
-    }
-}
-
-fn checkout_item(ticket: ResponseTicket, call: &PlannedCall) -> CheckoutItem {
-    let line = |feature: &usize| FeatureUnits { feature: cluster::feature_id(*feature), units: 1 };
-    CheckoutItem {
-        request: RequestId(u128::from(ticket).to_be_bytes()),
-        client: ClientId(ticket),
-        lines: call.features.iter().map(line).collect(),
-        wait_ms: call.wait_ms,
-        engine_build: None,
-        engine: EngineSlot::default(),
-        tenant: None,
     }
 }
 

@@ -11,15 +11,16 @@
 use std::time::Duration;
 
 use leasehold_analysis::loss::{ReportsByNode, VoterHealth, unreplaced_units_by_site};
-use leasehold_grantor::message::EngineUsage;
 use leasehold_ledger::NodeView;
 use leasehold_ledger::command::{AllocationAction, Command, Heartbeat};
-use leasehold_ledger::id::{ClientId, NodeId, PoolId};
+use leasehold_ledger::id::{NodeId, PoolId};
 use leasehold_ledger::time::Moment;
 use leasehold_ledger::units::Units;
+use leasehold_machines::MachineLink;
 
-use crate::cluster::{CostMeter, MeasuredCluster, RENEWAL_BATCH_SIZE, thread_cpu_time};
-use crate::memory_cluster::MachineLink;
+use crate::measured_cluster::{
+    CostMeter, MeasuredCluster, RENEWAL_BATCH_SIZE, checkin, cpu_time_of,
+};
 
 /// How many times the cost may rise when the size is four times as large. That leaves room for n
 /// log n, and for the effect of CPU caches.
@@ -46,11 +47,9 @@ fn assert_subquadratic(label: &str, n: usize, cost: impl Fn(usize) -> Duration) 
 
 /// The CPU time that node 1 takes to renew these receipts `rounds` times.
 fn cost_of_renewals(cluster: &mut MeasuredCluster, receipts: &[Vec<u8>], rounds: u32) -> Duration {
-    cluster.reset_measurements();
-    for _ in 0..rounds {
-        assert_eq!(cluster.renew(1, receipts), receipts.len());
-    }
-    cluster.driver.grantor_cost[&NodeId(1)]
+    cluster.cost_at(1, |cluster| {
+        (0..rounds).for_each(|_| assert_eq!(cluster.renew(1, receipts), receipts.len()));
+    })
 }
 
 /// The ratio of the renewal cost in the second cluster to that in the first.
@@ -73,7 +72,7 @@ fn the_cost_of_a_takeover_grows_with_its_calls_and_not_with_their_square() {
 
 /// Moves the calls of a dead node, of two features each, to the other node. The measurement begins
 /// when the lease of the dead node has ended.
-fn run_takeover(calls: usize) -> MeasuredCluster {
+pub(crate) fn run_takeover(calls: usize) -> MeasuredCluster {
     let mut cluster = MeasuredCluster::new(2, 2, calls as u64);
     let receipts = cluster.check_out(1, calls, &[0, 1]);
     cluster.cut_power(0);
@@ -90,31 +89,27 @@ fn frequent_questions_about_allocations_cost_the_same_however_many_calls_have_mo
     let mut clusters = [10, 4_000].map(run_takeover);
     let mut ratio_of = |step: fn(&mut MeasuredCluster)| {
         median_ratio::<9>(|| {
-            clusters.each_mut().map(|cluster| {
-                let started_at = thread_cpu_time();
-                (0..20).for_each(|_| step(cluster));
-                thread_cpu_time() - started_at
-            })
+            clusters.each_mut().map(|cluster| cpu_time_of(|| (0..20).for_each(|_| step(cluster))))
         })
     };
     let analysis = ratio_of(|cluster| {
         let units = unreplaced_units_by_site(
-            &cluster.replica.ledger,
+            cluster.ledger(),
             &VoterHealth::default(),
             &ReportsByNode::new(),
         );
         assert!(!units.is_empty());
     });
     let search = ratio_of(|cluster| {
-        cluster.with_grantor(NodeId(2), |grantor, _| {
+        cluster.with_grantor(2, |grantor, _| {
             assert!((0..20).all(|_| grantor.has_surrendered()));
         });
     });
     assert!(analysis < 3.0 && search < 3.0, "ratios: analysis {analysis:.1}, search {search:.1}");
 }
 
-/// A dead node keeps its lease for ten seconds. Regression: in that time, the other nodes asked the
-/// ledger and the dead node for each of its calls, again and again.
+/// A dead node keeps its lease for ten seconds. In that time, the other nodes must not ask the ledger
+/// and the dead node for each of its calls again and again.
 #[test]
 #[ignore = "computes for long: make system-test"]
 fn before_the_lease_of_a_dead_node_ends_its_calls_are_requested_only_once() {
@@ -124,7 +119,7 @@ fn before_the_lease_of_a_dead_node_ends_its_calls_are_requested_only_once() {
         cluster.cut_power(0);
         cluster.reset_measurements();
         assert_eq!(cluster.move_calls(&[2, 3], &receipts, 14_000), 0, "calls were lost");
-        let CostMeter { hand_overs, reclaims, .. } = cluster.driver;
+        let CostMeter { hand_overs, reclaims, .. } = cluster.hooks;
         assert!(hand_overs < calls / 4 + 200, "{hand_overs} hand-overs asked of a dead node");
         assert!(reclaims < 2 * calls, "{reclaims} reclaims for {calls} calls");
         cluster.cost()
@@ -151,7 +146,7 @@ fn the_cost_of_hand_overs_grows_with_the_calls_that_move() {
         assert_eq!(renewed, calls);
         cluster.advance(40_000);
         assert_eq!(
-            cluster.replica.ledger.forwarding_records().count(),
+            cluster.ledger().forwarding_records().count(),
             0,
             "the ledger has forgotten all moves"
         );
@@ -179,8 +174,7 @@ fn the_cost_of_substituted_calls_grows_with_their_number() {
     });
 }
 
-/// Regression: for every item of a request, the grantor checked the headroom (spare free units) of
-/// all features.
+/// An item of a request must not make the grantor check the headroom (spare free units) of all features.
 #[test]
 fn a_renewal_costs_the_same_however_many_features_there_are() {
     let ratio = ratio_of_renewals([5, 500].map(|features| {
@@ -197,7 +191,7 @@ fn a_renewal_costs_the_same_however_many_features_there_are() {
 }
 
 /// A set that gets another name leaves pools without entitled units, although their units are in
-/// use. Regression: the grantor searched all these pools for free units with each item.
+/// use. The grantor must not search all these pools for free units with each item.
 #[test]
 fn a_renewal_costs_the_same_while_many_pools_have_lost_their_units() {
     let ratio = ratio_of_renewals([false, true].map(|is_overdrawn| {
@@ -206,7 +200,7 @@ fn a_renewal_costs_the_same_while_many_pools_have_lost_their_units() {
         let receipts: Vec<Vec<u8>> =
             (0..FEATURES).flat_map(|feature| cluster.check_out(1, 1, &[feature])).collect();
         if is_overdrawn {
-            cluster.rename_sets();
+            cluster.rename_sets("other");
         }
         cluster.advance(2_000);
         (cluster, receipts)
@@ -215,9 +209,8 @@ fn a_renewal_costs_the_same_while_many_pools_have_lost_their_units() {
     assert!(ratio < 3.0, "renewals cost {ratio:.1} times as much while pools are overdrawn");
 }
 
-/// The ledger refuses an operation of more than 512 actions. Regression: after such a refusal, the
-/// grantor assumed that its lease had ended. It dropped its running checkouts, and all its units
-/// froze.
+/// The ledger refuses an operation of more than 512 actions. A grantor takes such a refusal for the end
+/// of its lease: it would drop its running checkouts, and all its units would freeze.
 #[test]
 fn a_grantor_returns_units_of_more_pools_than_fit_into_one_operation() {
     const FEATURES: usize = 600;
@@ -225,29 +218,22 @@ fn a_grantor_returns_units_of_more_pools_than_fit_into_one_operation() {
     let running = cluster.check_out(1, 1, &[0]);
     for feature in 1..FEATURES {
         for receipt in cluster.check_out(1, 6, &[feature]) {
-            cluster.with_grantor(NodeId(1), |grantor, now| {
-                grantor.handle_checkin(now, ClientId::ANYONE, &receipt, &EngineUsage::default(), 1);
-            });
+            cluster.send(1, checkin(&receipt), 1);
         }
     }
-    let epoch = cluster.epoch(1);
-    cluster.driver.max_operation_actions = 0;
+    let epoch_of = |cluster: &mut MeasuredCluster| {
+        cluster.with_grantor(1, |grantor, _| grantor.status().epoch.unwrap())
+    };
+    let epoch = epoch_of(&mut cluster);
+    cluster.hooks.max_operation_actions = 0;
     for _ in 0..30 {
         cluster.advance(1_000);
         assert_eq!(cluster.renew(1, &running), 1);
     }
-    assert_eq!(cluster.epoch(1), epoch, "the grantor has lost its lease");
-    assert!(
-        cluster.driver.max_operation_actions <= 512,
-        "{} actions",
-        cluster.driver.max_operation_actions
-    );
-    assert!(
-        cluster.driver.max_operation_actions > 400,
-        "{} at once",
-        cluster.driver.max_operation_actions
-    );
-    let totals = cluster.replica.ledger.all_pool_totals();
+    assert_eq!(epoch_of(&mut cluster), epoch, "the grantor has lost its lease");
+    let actions = cluster.hooks.max_operation_actions;
+    assert!((401..=512).contains(&actions), "{actions} actions at once");
+    let totals = cluster.ledger().all_pool_totals();
     let max_live_units = totals.values().map(|total| total.live.get()).max();
     assert!(
         max_live_units <= Some(4),
@@ -274,7 +260,7 @@ fn measure_a_large_cluster() {
             receipts.extend(cluster.check_out(node, 1, &[feature]));
         }
     }
-    let allocations = cluster.replica.ledger.allocations().count();
+    let allocations = cluster.ledger().allocations().count();
     println!("scale: {NODES} nodes, {FEATURES} pools, {allocations} allocations");
 
     // First, the grantors draw headroom for all features: 32 with each heartbeat.
@@ -292,7 +278,7 @@ fn measure_a_large_cluster() {
     for feature in 0..ROUNDS as usize {
         assert_eq!(cluster.check_out(1, 20, &[feature]).len(), 20);
     }
-    let checkout = cluster.driver.grantor_cost[&NodeId(1)] / 1_000;
+    let checkout = cluster.hooks.grantor_cost[&NodeId(1)] / 1_000;
     // 10,000 new calls a second fit on one core, even if the node must draw all their units.
     costs.record("a checkout with its share of draws, grantor", checkout, 100.0);
     assert!(costs.over_limit.is_empty(), "{}", costs.over_limit.join("\n"));
@@ -308,7 +294,7 @@ fn measure_grantor(
     let heartbeats = u32::try_from(5 * NODES).unwrap();
     costs.record(
         "a heartbeat with its report and view, leader",
-        cluster.driver.ledger_cost / heartbeats,
+        cluster.hooks.ledger_cost / heartbeats,
         // With 100 nodes, that is 2 % of a core.
         200.0,
     );
@@ -317,14 +303,14 @@ fn measure_grantor(
         [("a renewal, grantor", false), ("the same while all pools are overdrawn", true)]
     {
         if is_overdrawn {
-            cluster.rename_sets();
+            cluster.rename_sets("other");
             cluster.advance(2_000);
         }
         // The lowest of three measurements counts, because other programs use the same core.
         let cost = (0..3).map(|_| cost_of_renewals(cluster, node_receipts, ROUNDS)).min().unwrap();
         costs.record(label, cost / (ROUNDS * 1_000), RENEWAL_US_MAX);
         if is_overdrawn {
-            cluster.restore_set_names();
+            cluster.rename_sets("set");
             cluster.advance(2_000);
         }
     }
@@ -338,11 +324,10 @@ fn measure_ledger(cluster: &MeasuredCluster, costs: &mut CostLimits) {
     });
     let heartbeats =
         [Command::Heartbeat { heartbeats: heartbeats.collect(), wall_ms: 0, elapsed_ms: 0 }];
-    let started_at = thread_cpu_time();
-    replica.apply(Moment(0), &heartbeats);
+    let cost = cpu_time_of(|| drop(replica.apply(Moment(0), &heartbeats)));
     costs.record(
         "a heartbeat in an entry of all nodes",
-        (thread_cpu_time() - started_at) / u32::try_from(NODES).unwrap(),
+        cost / u32::try_from(NODES).unwrap(),
         20.0,
     );
 
@@ -353,12 +338,10 @@ fn measure_ledger(cluster: &MeasuredCluster, costs: &mut CostLimits) {
         let since = replica.ledger.version();
         let actions = vec![AllocationAction::Draw { pool: PoolId(pool), units: Units::ONE }];
         let draw = [Command::Operate { node: NodeId(1), epoch, operation, actions }];
-        let started_at = thread_cpu_time();
-        replica.apply(Moment(0), &draw);
-        let drawn_at = thread_cpu_time();
-        assert_eq!(replica.ledger.view_since(NodeId(1), since).allocations.len(), 1);
-        view_cost += thread_cpu_time() - drawn_at;
-        draw_cost += drawn_at - started_at;
+        draw_cost += cpu_time_of(|| drop(replica.apply(Moment(0), &draw)));
+        view_cost += cpu_time_of(|| {
+            assert_eq!(replica.ledger.view_since(NodeId(1), since).allocations.len(), 1)
+        });
     }
     costs.record("a draw", draw_cost / ROUNDS, 20.0);
     costs.record("the view after it", view_cost / ROUNDS, 20.0);
@@ -370,11 +353,11 @@ fn measure_ledger(cluster: &MeasuredCluster, costs: &mut CostLimits) {
 fn measure_large_takeovers() {
     for calls in [10_000, 30_000, 60_000, 100_000] {
         let cluster = run_takeover(calls);
-        let grantor = cluster.driver.grantor_cost[&NodeId(2)];
+        let grantor = cluster.hooks.grantor_cost[&NodeId(2)];
         println!(
             "scale: a takeover of {calls:>7} calls: grantor {:>6.2} s, ledger and allocator {:>6.2} s",
             grantor.as_secs_f64(),
-            cluster.driver.ledger_cost.as_secs_f64()
+            cluster.hooks.ledger_cost.as_secs_f64()
         );
         assert!(grantor < Duration::from_secs(3), "{grantor:?} for {calls} calls");
     }

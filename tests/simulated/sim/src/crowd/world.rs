@@ -4,15 +4,14 @@ use std::collections::BTreeMap;
 
 use leasehold_client::state_machine::{CheckoutKey, RpcAnswers};
 use leasehold_ledger::id::FeatureId;
-use leasehold_types::entitlement::{FeatureLine, LicenseSet};
+use leasehold_machines::commands::{parse, production_sets};
+use leasehold_types::entitlement::LicenseSet;
 use leasehold_wire::v1::renew_answer::Answer;
 
 use super::{CrowdReport, CrowdSize};
-use crate::clock::LocalClock;
-use crate::entitlements::{parse, production_set};
 use crate::event::EngineIndex;
 use crate::testbed::client::{CallNews, SdkClient};
-use crate::testbed::{DriverEvent, NODES, Testbed, TestbedDriver};
+use crate::testbed::{DriverEvent, NODES, STOP_MS, Testbed, TestbedFault};
 
 /// The number of calls of one engine. Their renewals fit into one request.
 const CALLS_PER_ENGINE: usize = 500;
@@ -48,11 +47,6 @@ enum CrowdTimer {
     Churn(EngineIndex),
     CountRenewalsFromNow,
     Check,
-    /// The first node's machine is switched off.
-    PowerOff,
-    /// The second node shuts down cleanly.
-    Stop,
-    Start(usize),
 }
 
 pub(super) struct CrowdWorld {
@@ -72,12 +66,11 @@ struct CrowdEngine {
 
 impl CrowdWorld {
     pub(super) fn new(size: CrowdSize) -> Self {
-        let clock = LocalClock::new(0, 0);
-        let machines = [(); NODES].map(|()| ("east", clock.clone()));
-        let mut cluster = Testbed::new(clock, machines, license_sets(size));
+        let mut cluster = Testbed::new(&["east"; NODES], license_sets(size));
+        let start_ms = cluster.now_ms;
         let mut engines = Vec::new();
         let numbers: Vec<usize> = (0..NODES * size.calls).collect();
-        let first_call_ms = FIRST_CALL_AT - cluster.now_ms;
+        let first_call_ms = FIRST_CALL_AT - start_ms;
         for (engine, numbers) in numbers.chunks(CALLS_PER_ENGINE).enumerate() {
             engines.push(CrowdEngine::default());
             // Each engine has a range of request ids of its own.
@@ -89,23 +82,19 @@ impl CrowdWorld {
             }
             cluster.set_timer(first_call_ms + RAMP_UP_MS, CrowdTimer::Churn(engine));
         }
-        for (at, timer) in [
-            (0, CrowdTimer::Check),
-            (POWER_OFF_AT, CrowdTimer::PowerOff),
-            (POWER_ON_AT, CrowdTimer::Start(0)),
-            (STOP_AT, CrowdTimer::Stop),
-            (START_AT, CrowdTimer::Start(1)),
-            (BACK_HOME_AT - cluster.now_ms, CrowdTimer::CountRenewalsFromNow),
-        ] {
-            cluster.set_timer(at, timer);
-        }
+        cluster.set_timer(0, CrowdTimer::Check);
+        cluster.plan_fault(start_ms + POWER_OFF_AT, TestbedFault::PowerOff(0));
+        cluster.plan_fault(start_ms + POWER_ON_AT, TestbedFault::Start(0));
+        cluster.plan_fault(start_ms + STOP_AT, TestbedFault::Stop(1, STOP_MS));
+        cluster.plan_fault(start_ms + START_AT, TestbedFault::Start(1));
+        cluster.set_timer(BACK_HOME_AT - start_ms, CrowdTimer::CountRenewalsFromNow);
+        cluster.set_deadline(END_AT - start_ms);
         Self { size, cluster, engines, report: CrowdReport::default() }
     }
 
     pub(super) fn run(mut self) -> CrowdReport {
         while let Some(event) = self.cluster.next_event()
-            && self.cluster.now_ms < END_AT
-            && self.cluster.driver.violations.len() < MAX_VIOLATIONS
+            && self.cluster.hooks.violations.len() < MAX_VIOLATIONS
         {
             match event {
                 DriverEvent::Timer(timer) => self.on_timer(&timer),
@@ -119,15 +108,19 @@ impl CrowdWorld {
             }
         }
         self.check_end();
-        let TestbedDriver { violations, traffic, renewals, .. } = self.cluster.driver;
-        for ((engine, node), count) in renewals {
-            if engine.is_multiple_of(NODES) && node == 0 {
+        for ((engine, node), count) in &self.cluster.links.renewals {
+            if engine.is_multiple_of(NODES) && *node == 0 {
                 self.report.home_renewals += count;
             } else if engine.is_multiple_of(NODES) {
                 self.report.away_renewals += count;
             }
         }
-        CrowdReport { violations, traffic, ..self.report }
+        let hooks = &self.cluster.hooks;
+        CrowdReport {
+            violations: hooks.violations.clone(),
+            traffic: hooks.traffic.clone(),
+            ..self.report
+        }
     }
 
     fn on_timer(&mut self, timer: &CrowdTimer) {
@@ -146,15 +139,12 @@ impl CrowdWorld {
                 }
                 self.cluster.set_timer(CHURN_INTERVAL_MS, CrowdTimer::Churn(engine));
             }
-            CrowdTimer::CountRenewalsFromNow => self.cluster.driver.renewals.clear(),
+            CrowdTimer::CountRenewalsFromNow => self.cluster.links.renewals.clear(),
             CrowdTimer::Check => {
                 self.report.max_rows = self.report.max_rows.max(self.ledger_rows());
                 self.check_no_over_issue();
                 self.cluster.set_timer(CHECK_INTERVAL_MS, CrowdTimer::Check);
             }
-            CrowdTimer::PowerOff => self.cluster.power_off(0),
-            CrowdTimer::Stop => self.cluster.stop(1),
-            CrowdTimer::Start(node) => self.cluster.start(node),
         }
     }
 
@@ -183,12 +173,11 @@ impl CrowdWorld {
         for number in self.engines.iter().flat_map(|engine| engine.licensed.values()) {
             features_of(self.size, *number).into_iter().for_each(|feature| in_use[feature] += 1);
         }
-        let pools = self.cluster.replica.ledger.pools().values();
-        let entitled: BTreeMap<_, _> =
-            pools.map(|pool| (pool.spec.feature.clone(), pool.spec.entitled.get())).collect();
-        for (number, units) in in_use.into_iter().enumerate() {
-            let name = feature(number);
-            if units > entitled.get(&name).copied().unwrap_or(0) {
+        for (number, (units, entitled)) in
+            in_use.into_iter().zip(needed_units(self.size)).enumerate()
+        {
+            if units > entitled {
+                let name = feature(number);
                 self.cluster.record_violation(&format!(
                     "{units} units of {name} are in use, more than there are"
                 ));
@@ -197,20 +186,20 @@ impl CrowdWorld {
     }
 
     fn ledger_rows(&self) -> usize {
-        self.cluster.replica.ledger.allocations().count()
-            + self.cluster.replica.ledger.forwarding_records().count()
+        self.cluster.ledger().allocations().count()
+            + self.cluster.ledger().forwarding_records().count()
     }
 
     /// The final checks. The ledger must have shrunk back after the moves.
     fn check_end(&mut self) {
         self.report.final_rows = self.ledger_rows();
         self.check_no_over_issue();
-        if let Err(broken) = self.cluster.replica.ledger.check_invariants() {
+        if let Err(broken) = self.cluster.ledger().check_invariants() {
             self.cluster.record_violation(&broken.to_string());
         }
         // Each node has one open allocation of each pool. The 100 are for calls that moved a moment
         // ago.
-        let max_rows = NODES * self.cluster.replica.ledger.pools().len() + 100;
+        let max_rows = NODES * self.cluster.ledger().pools().len() + 100;
         if self.report.final_rows > max_rows {
             let rows = self.report.final_rows;
             self.cluster.record_violation(&format!(
@@ -232,15 +221,13 @@ fn feature(number: usize) -> FeatureId {
 
 /// Each feature has exactly as many units as its calls need.
 fn license_sets(size: CrowdSize) -> Vec<LicenseSet> {
+    production_sets("set", &(0..).map(feature).zip(needed_units(size)).collect::<Vec<_>>())
+}
+
+fn needed_units(size: CrowdSize) -> Vec<u64> {
     let mut units = vec![0; size.features];
     for number in 0..NODES * size.calls {
         features_of(size, number).into_iter().for_each(|feature| units[feature] += 1);
     }
-    let lines: Vec<FeatureLine> = units
-        .iter()
-        .enumerate()
-        .map(|(number, units)| FeatureLine { feature: feature(number), units: *units })
-        .collect();
-    let sets = lines.chunks(250).enumerate();
-    sets.map(|(number, lines)| production_set(&format!("set-{number}"), lines.to_vec())).collect()
+    units
 }

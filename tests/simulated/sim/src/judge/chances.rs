@@ -5,11 +5,11 @@
 use leasehold_grantor::receipt::Receipt;
 use leasehold_ledger::id::SetName;
 use leasehold_ledger::{SetRecord, UNLIMITED_AUTONOMY_MS};
+use leasehold_machines::clock::{MS, SECOND, TrueTime};
 use leasehold_messages::FeatureUnits;
 use leasehold_types::entitlement::SetKind;
 
 use super::lost_calls::{Chance, Excuse, LapseCause, LostCall, QUICK_MOVE};
-use crate::clock::{MS, SECOND, TrueTime};
 use crate::engine::LicensedCall;
 use crate::event::{EngineIndex, MachineIndex};
 use crate::network::NetworkPeer;

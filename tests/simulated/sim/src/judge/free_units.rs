@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use leasehold_grantor::receipt::Receipt;
 use leasehold_ledger::Pool;
 use leasehold_ledger::id::{CheckoutId, FeatureId, PoolId, SiteName};
+use leasehold_machines::clock::{SECOND, TrueTime};
 use leasehold_messages::FeatureUnits;
 use leasehold_types::entitlement::SetKind;
 
 use super::core_callers::is_for_site;
-use crate::clock::{SECOND, TrueTime};
 use crate::engine::{EngineRpc, LicensedCall};
 use crate::event::MachineIndex;
 use crate::world::SimWorld;

@@ -4,8 +4,8 @@
 //! `chances` collects the facts about a lost call, and [`LostCall::verdict`] weighs them.
 
 use leasehold_ledger::id::NodeId;
+use leasehold_machines::clock::{MS, SECOND, TrueTime};
 
-use crate::clock::{MS, SECOND, TrueTime};
 use crate::engine::{EngineRpc, EngineStage};
 use crate::event::{EngineIndex, MachineIndex};
 use crate::network::DeliveryOutcome;

@@ -21,12 +21,13 @@ use std::collections::BTreeMap;
 use leasehold_grantor::message::{GrantorEffect, GrantorResponse};
 use leasehold_ledger::command::Command;
 use leasehold_ledger::id::{CheckoutId, NodeId, PoolId, SetName};
+use leasehold_machines::EngineRequest;
+use leasehold_machines::clock::TrueTime;
 use leasehold_messages::FeatureUnits;
 
 use self::free_units::FreeUnits;
-use crate::clock::TrueTime;
 use crate::engine::EngineStage;
-use crate::event::{MachineIndex, ProcessIndex, SimEngineRequest};
+use crate::event::{MachineIndex, ProcessIndex};
 use crate::world::SimWorld;
 
 pub(crate) use lost_calls::{Excuse, FailedRenewal, LOST_CALL_PREFIX, LapseCause};
@@ -86,8 +87,8 @@ impl SimWorld {
     }
 
     /// Call this when an engine's request arrives at a machine.
-    pub(crate) fn note_request(&mut self, machine: MachineIndex, request: &SimEngineRequest) {
-        let SimEngineRequest::Renew { receipt: bytes, .. } = request else { return };
+    pub(crate) fn note_request(&mut self, machine: MachineIndex, request: &EngineRequest) {
+        let EngineRequest::Renew { receipt: bytes, .. } = request else { return };
         let Ok(receipt) = self.receipt_keys.open(bytes) else { return };
         let is_held = self.engines.iter().any(
             |engine| matches!(&engine.stage, EngineStage::Licensed(call) if call.receipt == *bytes),

@@ -1,25 +1,23 @@
 //! The vendor's part of the life simulation. Terms have the names that the License Node gives them.
 
 use leasehold_ledger::policy::TenantRules;
-use leasehold_ledger::units::Units;
+use leasehold_ledger::testing::fixture::{backup_for, unit_count};
+use leasehold_machines::commands::{parse, production_set};
 use leasehold_types::date::DAY_MS;
-use leasehold_types::entitlement::{Date, FeatureLine, LicenseSet, SetKind};
+use leasehold_types::entitlement::{Date, LicenseSet, SetKind};
 
 use super::Verdict;
 use super::site::{FEATURE, TwoSites};
-use crate::entitlements::{parse, production_set};
 
 /// What each of the two sets has on the first day.
 pub(super) const FIRST_UNITS: u64 = 20;
 
 pub(super) fn first_sets() -> Vec<LicenseSet> {
-    let covers = vec![parse("east")];
-    let spare = LicenseSet { kind: SetKind::Backup, covers, ..new_set("spare", FIRST_UNITS) };
-    vec![new_set("main", FIRST_UNITS), spare]
+    vec![new_set("main", FIRST_UNITS), backup_for("east", new_set("spare", FIRST_UNITS))]
 }
 
 fn new_set(name: &str, units: u64) -> LicenseSet {
-    production_set(name, vec![FeatureLine { feature: parse(FEATURE), units }])
+    production_set(name, [(FEATURE, units)])
 }
 
 impl TwoSites {
@@ -92,15 +90,14 @@ impl TwoSites {
     }
 
     pub(super) fn change_policy(&mut self) -> Verdict {
-        let cap =
-            [(parse(FEATURE), Units::new(self.rng.between(200, 300)).unwrap_or_default())].into();
+        let cap = [(parse(FEATURE), unit_count(self.rng.between(200, 300)))].into();
         let rules = TenantRules { cap, has_soft_caps: true, ..TenantRules::default() };
         self.cluster.set_policy([("default", rules)]);
         Ok(())
     }
 
     fn add_set(&mut self, stem: &str, new_set: impl FnOnce(&str) -> LicenseSet) -> Verdict {
-        let serial = self.cluster.replica.ledger.entitlement_serial().unwrap_or(0);
+        let serial = self.cluster.ledger().entitlement_serial().unwrap_or(0);
         self.sets.push(new_set(&format!("{stem}{serial}")));
         self.send_entitlement();
         Ok(())
@@ -126,7 +123,9 @@ impl TwoSites {
     }
 
     fn begin_next_day(&mut self) {
-        self.cluster.step_wall_clocks(DAY_MS.cast_signed());
+        let by_ms = DAY_MS.cast_signed();
+        self.cluster.leader_clock.step_wall(by_ms);
+        self.cluster.machines.iter_mut().for_each(|machine| machine.clock.step_wall(by_ms));
         self.wait(40_000);
     }
 

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use leasehold_analysis::loss::{FailureDomain, LossImpact, LossScenario, VoterHealth};
 use leasehold_analysis::readiness;
 use leasehold_ledger::id::{NodeId, SiteName};
+use leasehold_machines::commands::parse;
 use leasehold_messages::GrantorReport;
 
 use super::Verdict;
 use super::contracts::FIRST_UNITS;
 use super::site::{FEATURE, SETTLE_MS, SITES, TwoSites};
-use crate::entitlements::parse;
 use crate::event_counts::EventCounts;
 
 /// What `failover what-if` says about the feature.
@@ -46,7 +46,7 @@ impl TwoSites {
             });
         let reports: BTreeMap<NodeId, GrantorReport> = reports.collect();
         let lost = FailureDomain::Site(site.clone());
-        let scenario = LossScenario::failure(&self.cluster.replica.ledger, &lost, &self.voters());
+        let scenario = LossScenario::failure(self.cluster.ledger(), &lost, &self.voters());
         let uses = reports.values().flat_map(|report| report.pools.values());
         let superseded =
             uses.map(|pool| pool.in_use).sum::<u64>().saturating_sub(self.running_calls());
@@ -61,7 +61,7 @@ impl TwoSites {
         let site = SITES[lost_site];
         self.hold_still();
         let forecast = self.what_if(&parse(site));
-        let ledger = &self.cluster.replica.ledger;
+        let ledger = self.cluster.ledger();
         let has_warning = forecast.impact.unreplaced_units() > 0
             || !readiness::sets_that_need_quorum(ledger, &self.voters()).is_empty()
             || !readiness::units_away(ledger).is_empty();

@@ -2,19 +2,32 @@
 
 use leasehold_client::state_machine::NodeIndex;
 use leasehold_grantor::Grantor;
-use leasehold_ledger::HolderStep;
 use leasehold_ledger::command::Command;
-use leasehold_ledger::id::NodeId;
+use leasehold_machines::NodeRole;
+use leasehold_machines::commands::parse;
 
 use super::Verdict;
 use super::contracts::FIRST_UNITS;
 use super::site::{SETTLE_MS, SITES, TwoSites};
-use crate::entitlements::{node_name, parse, removal_commands};
 
 /// Enough for a commit, or for a write to a disk.
 const STEP_MS: u64 = 50;
+/// It has at most a witness.
+const THIRD_SITE: &str = "north";
 
 impl TwoSites {
+    /// A witness joins, maybe at the home of a set. One is enough.
+    pub(super) fn add_witness(&mut self) -> Verdict {
+        if self.cluster.machines.iter().any(|machine| machine.role == NodeRole::Witness) {
+            return Ok(());
+        }
+        let site = *SITES.get(self.rng.index(SITES.len() + 1)).unwrap_or(&THIRD_SITE);
+        self.without_lost_calls("a new witness", |sites| {
+            sites.cluster.add_node(None, site, NodeRole::Witness);
+            sites.wait(SETTLE_MS / 2);
+        })
+    }
+
     pub(super) fn reboot_each_node(&mut self) -> Verdict {
         let mut nodes: Vec<NodeIndex> = (0..self.cluster.machines.len()).collect();
         if self.rng.chance_per_mille(500) {
@@ -49,15 +62,7 @@ impl TwoSites {
         self.if_covered("a replacement", node, |sites| {
             sites.cluster.power_off(node);
             sites.wait(SETTLE_MS / 2);
-            let machines = &mut sites.cluster.machines;
-            let new_id = NodeId(machines.iter().map(|machine| machine.id.0 + 1).max().unwrap_or(0));
-            let machine = &mut machines[node];
-            let old_id = std::mem::replace(&mut machine.id, new_id);
-            machine.disk = Default::default();
-            let mut commands = removal_commands(old_id).to_vec();
-            commands.push(Command::Holder { node: old_id, step: HolderStep::DeclareGone });
-            let site = machine.site.clone();
-            commands.push(Command::Admit { node: new_id, site, name: node_name(new_id) });
+            let commands = sites.cluster.wipe(node);
             sites.cluster.apply(&commands);
             sites.cluster.start(node);
             sites.wait(SETTLE_MS);
@@ -73,7 +78,8 @@ impl TwoSites {
         self.nodes_at("east").into_iter().for_each(|node| self.cluster.start(node));
         self.wait(20_000);
         let units = self.count_free_units(0);
-        self.nodes_at("west").into_iter().for_each(|node| self.cluster.start(node));
+        let others = [self.nodes_at("west"), self.nodes_at(THIRD_SITE)].concat();
+        others.into_iter().for_each(|node| self.cluster.start(node));
         self.wait(SETTLE_MS / 2);
         if units < FIRST_UNITS {
             Err(format!("east has started with {units} units"))
@@ -113,17 +119,10 @@ impl TwoSites {
     fn stop(&mut self, nodes: &[NodeIndex]) {
         let mut stops = Vec::new();
         for &node in nodes {
-            let ledger = &self.cluster.replica.ledger;
             let id = self.cluster.machines[node].id;
-            if let Some(epoch) = ledger.connected_epoch(id).filter(|_| ledger.holds_unlimited(id)) {
-                let step = HolderStep::AnnounceStop { epoch };
-                self.cluster.propose(vec![Command::Holder { node: id, step }]);
-            }
+            self.cluster.announce_stop(node);
             self.wait(STEP_MS);
-            stops.push((
-                self.cluster.now_ms + self.cluster.replica.ledger.wait_before_stop_ms(id),
-                node,
-            ));
+            stops.push((self.cluster.now_ms + self.cluster.ledger().wait_before_stop_ms(id), node));
         }
         stops.sort_unstable();
         for (at_ms, node) in stops {

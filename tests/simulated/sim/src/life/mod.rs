@@ -12,7 +12,7 @@
 //! |---|---|
 //! | `site` | the cluster, its engines and their phone lines |
 //! | `contracts` | what the vendor sends |
-//! | `maintenance` | reboots, drains, replacements and shutdowns |
+//! | `maintenance` | reboots, drains, replacements, a witness, and shutdowns |
 //! | `disaster` | the loss of a site, and the verdict |
 
 mod contracts;
@@ -32,7 +32,7 @@ type Verdict = Result<(), String>;
 
 type LifeEvent = (&'static str, fn(&mut TwoSites) -> Verdict);
 
-const EVENTS: [LifeEvent; 11] = [
+const EVENTS: [LifeEvent; 12] = [
     ("early renewal", TwoSites::renew_early),
     ("late renewal", TwoSites::renew_late),
     ("added units", TwoSites::add_units),
@@ -43,6 +43,7 @@ const EVENTS: [LifeEvent; 11] = [
     ("rolling reboot", TwoSites::reboot_each_node),
     ("drain", TwoSites::drain_site),
     ("replaced node", TwoSites::replace_node),
+    ("new witness", TwoSites::add_witness),
     ("full shutdown", TwoSites::shut_down),
 ];
 

@@ -4,13 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use leasehold_client::state_machine::{CheckoutKey, NodeIndex};
-use leasehold_ledger::command::Command;
-use leasehold_ledger::{HomeSetting, Placement, UNLIMITED_AUTONOMY_MS};
+use leasehold_machines::commands::{place_command, unlimited_at};
 use leasehold_types::entitlement::LicenseSet;
 
 use super::{Verdict, contracts};
-use crate::clock::LocalClock;
-use crate::entitlements::parse;
 use crate::event::EngineIndex;
 use crate::rng::SeededRng;
 use crate::testbed::client::{CallNews, SdkClient};
@@ -29,7 +26,6 @@ pub(super) enum LifeTimer {
     CallEnds(Call),
     /// Idle phone lines get callers.
     Dial,
-    EndOfWait,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -59,17 +55,11 @@ impl TwoSites {
         let nodes_per_site = 1 + rng.index(2);
         let node_sites: Vec<&str> =
             SITES.iter().flat_map(|site| vec![*site; nodes_per_site]).collect();
-        let clock = LocalClock::new(0, 0);
-        let machines = node_sites.iter().map(|site| (*site, clock.clone()));
         let sets = contracts::first_sets();
-        let mut cluster = Testbed::new(clock.clone(), machines, sets.clone());
+        let mut cluster = Testbed::new(&node_sites, sets.clone());
         for (set, home) in ["main", "spare"].into_iter().zip(SITES) {
-            let placement = Placement {
-                home: Some(HomeSetting::At(parse(home))),
-                autonomy_ms: Some(UNLIMITED_AUTONOMY_MS),
-                ..Placement::default()
-            };
-            cluster.apply(&[Command::Place { set: parse(set), after: 0, placement }]);
+            let place = place_command(cluster.ledger(), set, unlimited_at(home));
+            cluster.apply(&[place]);
         }
         for (engine, site) in SITES.into_iter().enumerate() {
             let is_near: Vec<bool> = node_sites.iter().map(|other| *other == site).collect();
@@ -104,10 +94,9 @@ impl TwoSites {
     }
 
     pub(super) fn wait(&mut self, duration_ms: u64) {
-        self.cluster.set_timer(duration_ms, LifeTimer::EndOfWait);
+        self.cluster.set_deadline(duration_ms);
         while let Some(event) = self.cluster.next_event() {
             match event {
-                DriverEvent::Timer(LifeTimer::EndOfWait) => return,
                 DriverEvent::Timer(LifeTimer::Dial) => self.dial(),
                 DriverEvent::Timer(LifeTimer::CallEnds(call)) => self.finish_call(call),
                 DriverEvent::Call(engine, key, news) => self.note_news((engine, key), news),
@@ -124,12 +113,7 @@ impl TwoSites {
 
     pub(super) fn end_all_calls(&mut self) {
         self.hold_still();
-        self.running
-            .keys()
-            .copied()
-            .collect::<Vec<_>>()
-            .into_iter()
-            .for_each(|call| self.hang_up(call));
+        self.hang_up_each(|_| true);
         self.wait(1_000);
     }
 
@@ -165,13 +149,11 @@ impl TwoSites {
         let units = self.running_calls() + self.count_free_units(engine);
         self.traffic = Traffic::Flowing;
         self.wait(10_000);
-        match self.cluster.driver.violations.first() {
-            Some(violation) => Err(violation.clone()),
-            None if units < self.bought_units() => {
-                Err(format!("{} gets {units} of {} units", SITES[engine], self.bought_units()))
-            }
-            None => Ok(()),
+        self.cluster.verdict()?;
+        if units < self.bought_units() {
+            return Err(format!("{} gets {units} of {} units", SITES[engine], self.bought_units()));
         }
+        Ok(())
     }
 
     fn dial(&mut self) {
@@ -179,12 +161,7 @@ impl TwoSites {
         if self.traffic == Traffic::Still {
             return;
         }
-        let overdue = self.running.iter().filter(|(_, is_over)| **is_over);
-        overdue
-            .map(|(call, _)| *call)
-            .collect::<Vec<_>>()
-            .into_iter()
-            .for_each(|call| self.hang_up(call));
+        self.hang_up_each(|is_over| is_over);
         if self.running_calls() + (self.asking.len() as u64)
             < self.bought_units() * LOAD_PERCENT / 100
         {
@@ -203,6 +180,12 @@ impl TwoSites {
         match self.traffic {
             Traffic::Flowing => self.hang_up(call),
             Traffic::Still => drop(self.running.entry(call).and_modify(|is_over| *is_over = true)),
+        }
+    }
+
+    fn hang_up_each(&mut self, is_selected: impl Fn(bool) -> bool) {
+        for (call, _) in self.running.extract_if(.., |_, is_over| is_selected(*is_over)) {
+            self.cluster.end_call(call.0, call.1);
         }
     }
 

@@ -11,9 +11,9 @@ use leasehold_ledger::command::Command;
 use leasehold_ledger::id::{EngineId, NodeId};
 use leasehold_ledger::testing::fixture;
 use leasehold_ledger::usage::{CounterValues, EngineReport, UsageCounter, UsageCounts};
+use leasehold_machines::commands::parse;
 use leasehold_types::entitlement::SetKind;
 
-use crate::entitlements::parse;
 use crate::event_counts::EventCounts;
 use crate::rng::SeededRng;
 

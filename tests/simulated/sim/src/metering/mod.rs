@@ -22,15 +22,17 @@ use leasehold_ledger::command::{
     Announcement, Command, CommandOutcome, CommandRefusal, Provenance,
 };
 use leasehold_ledger::id::{FeatureId, NodeId, ProcessId};
-use leasehold_ledger::testing::fixture;
 use leasehold_ledger::time::Timings;
 use leasehold_ledger::usage::journal::Journal;
 use leasehold_ledger::usage::{CounterValues, Segment, Series, UsageCounter, UsageCounts};
 use leasehold_ledger::{FLOOR_LEVEL, Ledger, SupportedLevels, check_transition};
-use leasehold_types::entitlement::{FeatureLine, SetKind, SigningKey};
+use leasehold_machines::NodeRole;
+use leasehold_machines::commands::{
+    self, bootstrap_command, install_command, node_name, parse, production_set,
+};
+use leasehold_types::entitlement::SetKind;
 
 use self::engines::{DelayedRequest, MeteringEngine};
-use crate::entitlements::{bootstrap_command, install_command, node_name, parse, production_set};
 use crate::event_counts::EventCounts;
 use crate::mutation::Mutation;
 use crate::rng::SeededRng;
@@ -108,22 +110,20 @@ pub(crate) fn run(
 impl MeteringWorld {
     fn new(seed: u64, mutation: Option<Mutation>) -> Self {
         let mut rng = SeededRng::new(seed ^ SEED_SALT);
-        let key = SigningKey::from_bytes(&[7; 32]);
-        let line = |item| FeatureLine { feature: feature(item), units: 1 };
-        let set = production_set("pieces", (0..WORK_ITEMS).map(line).collect());
+        let set = production_set("pieces", (0..WORK_ITEMS).map(|item| (feature(item), 1)));
         let mut ledger = Ledger::default();
         let level = if rng.chance_per_mille(300) {
             FLOOR_LEVEL
         } else {
             SupportedLevels::THIS_BUILD.highest
         };
-        ledger.apply(&bootstrap_command(&key, Timings::default(), level));
+        ledger.apply(&bootstrap_command(Timings::default(), level));
         for node in (1..=NODES).map(NodeId) {
             ledger.apply(&Command::Admit { node, site: parse("east"), name: node_name(node) });
             let process = ProcessId(rng.bytes16());
             ledger.apply(&announcement(node, process, Provenance::InPlace));
         }
-        let installed = ledger.apply(&install_command(&key, 1, vec![set]));
+        let installed = ledger.apply(&install_command(1, vec![set]));
         debug_assert_eq!(installed, CommandOutcome::Installed { serial: 1 });
         let nodes = (1..=NODES).map(|id| MeteringNode::new(NodeId(id))).collect();
         let has_disk_faults = rng.chance_per_mille(500);
@@ -463,14 +463,9 @@ impl MeteringNode {
     }
 }
 
-pub(crate) fn announcement(node: NodeId, process: ProcessId, provenance: Provenance) -> Command {
-    let announcement = Announcement {
-        level: SupportedLevels::THIS_BUILD.highest,
-        engine_address: None,
-        process,
-        provenance,
-        ..fixture::announcement("0.1.0")
-    };
+fn announcement(node: NodeId, process: ProcessId, provenance: Provenance) -> Command {
+    let announcement =
+        Announcement { process, provenance, ..commands::announcement(NodeRole::Granting) };
     Command::Announce { node, announcement }
 }
 

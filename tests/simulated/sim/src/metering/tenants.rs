@@ -6,9 +6,9 @@ use leasehold_ledger::command::Command;
 use leasehold_ledger::id::{FeatureId, TenantId};
 use leasehold_ledger::policy::{Policy, TenantRules};
 use leasehold_ledger::usage::{MeteredUsage, UsageCounts};
+use leasehold_machines::commands::parse;
 
 use super::MeteringWorld;
-use crate::entitlements::parse;
 use crate::tenants::usage::usage_by_tenant;
 
 impl MeteringWorld {

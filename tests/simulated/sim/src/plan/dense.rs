@@ -1,12 +1,12 @@
 //! Dense seeds have many more calls for their heartbeats, and put everything at its limit.
 
 use leasehold_ledger::time::Timings;
+use leasehold_machines::clock::MS;
 
 use super::{
     Aim, FaultProfile, MAX_EXTRA_TTL_MS, PROFILE_PERIOD, RETRY_SLACK_MS, RunPlan, SLOW_COMMITS,
     SLOW_SYNCS, TOLERATED_SYNCS, random_autonomy_s, with_safe_ttl,
 };
-use crate::clock::MS;
 use crate::rng::SeededRng;
 
 /// The first dense seed of each mode, counted from the mode's first seed. Lower seeds are small runs,

@@ -5,8 +5,8 @@
 //! largest error of a clock's rate. An autonomy is how long an isolated site may keep granting.
 
 use leasehold_ledger::time::Timings;
+use leasehold_machines::clock::{MS, SECOND, TrueTime};
 
-use crate::clock::{MS, SECOND, TrueTime};
 use crate::fault::{self, SimFault};
 use crate::rng::SeededRng;
 use crate::tenants::FIRST_TENANT_SEED;

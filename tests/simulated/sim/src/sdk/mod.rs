@@ -17,11 +17,11 @@ use leasehold_client::state_machine::{
 };
 use leasehold_grantor::message::CheckoutItem;
 use leasehold_ledger::time::Moment;
+use leasehold_machines::clock::{MS, TrueTime};
 use leasehold_wire::v1::{self, checkout_answer, renew_answer};
 use renewals::BatchedRenewal;
 use transport::ReceivedBatch;
 
-use crate::clock::{MS, TrueTime};
 use crate::engine::{CheckoutAttempt, EngineStage, LicensedCall};
 use crate::event::{EngineIndex, MachineIndex, RpcId, SimEvent};
 use crate::testbed::SDK_TIMEOUTS;

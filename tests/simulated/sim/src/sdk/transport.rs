@@ -4,11 +4,12 @@
 
 use leasehold_client::state_machine::{OutgoingRpc, RpcAnswers, RpcFailure, RpcItems};
 use leasehold_grantor::message::{CheckoutItem, GrantorResponse};
+use leasehold_machines::EngineRequest;
+use leasehold_machines::clock::{MS, TrueTime};
 use leasehold_wire::v1::{self, checkout_answer};
 
 use super::{FIRST_LINE, SdkRequest};
-use crate::clock::{MS, TrueTime};
-use crate::event::{EngineEnvelope, MachineIndex, ProcessIndex, RpcId, SimEngineRequest, SimEvent};
+use crate::event::{EngineEnvelope, MachineIndex, ProcessIndex, RpcId, SimEvent};
 use crate::network::NetworkPeer;
 use crate::testbed::wire::{self, EncodeAnswers};
 use crate::trace::debug_line;
@@ -19,15 +20,12 @@ const PROGRAM: NetworkPeer = NetworkPeer::Engine(FIRST_LINE);
 #[derive(Clone, Debug)]
 pub(crate) enum SdkEvent {
     Wake,
-    /// A request without items is a health check.
+    /// `requests` are the `items` as the grantor takes them.
     AtMachine {
         machine: MachineIndex,
         rpc_id: RpcId,
-        items: Vec<SimEngineRequest>,
-    },
-    ReportAtMachine {
-        machine: MachineIndex,
-        rpc_id: RpcId,
+        items: RpcItems,
+        requests: Vec<EngineRequest>,
     },
     /// Only the first result of a request reaches the SDK.
     Completed {
@@ -48,13 +46,8 @@ impl SimWorld {
     pub(crate) fn on_sdk_event(&mut self, event: SdkEvent) {
         match event {
             SdkEvent::Wake => self.tick_sdk(),
-            SdkEvent::AtMachine { machine, rpc_id, items } => {
-                self.receive_batch(machine, rpc_id, items)
-            }
-            SdkEvent::ReportAtMachine { machine, rpc_id } => {
-                if self.machines[machine].process.is_some() {
-                    self.respond_to_sdk(machine, rpc_id, wire::acknowledge_report());
-                }
+            SdkEvent::AtMachine { machine, rpc_id, items, requests } => {
+                self.receive_batch(machine, rpc_id, &items, requests)
             }
             SdkEvent::Completed { rpc_id, result } => self.complete_sdk_request(rpc_id, &result),
         }
@@ -103,17 +96,18 @@ impl SimWorld {
     fn send_sdk_request(&mut self, rpc: OutgoingRpc) {
         let rpc_id = self.next_rpc_id();
         let machine = self.machine_for(FIRST_LINE, rpc.node);
-        let items: Vec<SimEngineRequest> = match &rpc.items {
-            RpcItems::Checkout(items) => {
-                items.iter().map(|item| self.decode_checkout(item)).collect()
-            }
-            RpcItems::Renew(items) => items.iter().map(|item| self.decode_renewal(item)).collect(),
-            RpcItems::Checkin(items) => items.iter().map(decode_checkin).collect(),
-            RpcItems::Health | RpcItems::Report { .. } => Vec::new(),
-        };
-        let is_report = matches!(rpc.items, RpcItems::Report { .. });
-        self.event_counts.add("SDK batch sent", (items.len() > 1).into());
-        self.trace(|| format!("SDK asks machine {machine}, call {rpc_id}: {}", debug_line(&items)));
+        let requests = wire::decode_items(&rpc.items, |sent| self.decode_checkout(sent));
+        self.count_sdk_requests(&rpc.items);
+        self.event_counts.add("SDK batch sent", (requests.len() > 1).into());
+        self.trace(|| {
+            format!("SDK asks machine {machine}, call {rpc_id}: {}", debug_line(&requests))
+        });
+        let event = SimEvent::Sdk(SdkEvent::AtMachine {
+            machine,
+            rpc_id,
+            items: rpc.items.clone(),
+            requests,
+        });
         let timeout = RpcFailure { was_not_done: false, detail: "no answer in time".to_owned() };
         self.fail_sdk_request(rpc.deadline_ms * MS, rpc_id, timeout);
         self.record_sdk_renewals(rpc_id, &rpc);
@@ -125,69 +119,54 @@ impl SimWorld {
                 RpcFailure { was_not_done: true, detail: "connection refused".to_owned() };
             return self.fail_sdk_request(MS, rpc_id, refused);
         }
-        let event = SimEvent::Sdk(if is_report {
-            SdkEvent::ReportAtMachine { machine, rpc_id }
-        } else {
-            SdkEvent::AtMachine { machine, rpc_id, items }
-        });
         let delay = self.plan.network.engine_delay;
         let outcome = self.send(PROGRAM, NetworkPeer::Machine(machine), delay, &event);
         self.record_sdk_delivery(rpc_id, outcome);
     }
 
-    fn decode_checkout(&mut self, sent: &v1::CheckoutItem) -> SimEngineRequest {
-        let program = self.program();
-        let call = program.calls.values().find(|call| call.label == sent.engine_build_date);
-        let item = CheckoutItem {
-            request: wire::decode_request_id(&sent.request_id),
-            wait_ms: sent.wait_ms,
-            ..call.expect("the SDK asks only for calls that need a license").item.clone()
-        };
-        let is_hedge = program.in_flight.values().any(|SdkRequest { rpc, .. }| {
-            let RpcItems::Checkout(others) = &rpc.items else { return false };
-            others.iter().any(|other| other.request_id == sent.request_id)
-        });
-        self.event_counts.add("SDK checkout hedged", is_hedge.into());
-        if sent.replaced_receipt.is_empty() {
-            return SimEngineRequest::Checkout(item);
-        }
-        self.event_counts.count("SDK replacement requested");
-        SimEngineRequest::Replace { item, receipt: sent.replaced_receipt.to_vec() }
+    fn decode_checkout(&self, sent: &v1::CheckoutItem) -> CheckoutItem {
+        let mut calls = self.sdk.iter().flat_map(|program| program.calls.values());
+        let call = calls.find(|call| call.label == sent.engine_build_date);
+        let CheckoutItem { request, wait_ms, .. } = wire::decode_item(sent);
+        let item = &call.expect("the SDK asks only for calls that need a license").item;
+        CheckoutItem { request, wait_ms, ..item.clone() }
     }
 
-    fn decode_renewal(&mut self, sent: &v1::RenewItem) -> SimEngineRequest {
-        let receipt = sent.receipt.to_vec();
-        let age_ms = sent.age_ms;
-        if !sent.is_last {
-            return SimEngineRequest::Renew { receipt, age_ms };
+    fn count_sdk_requests(&mut self, items: &RpcItems) {
+        if let RpcItems::Renew(items) = items {
+            let last = items.iter().filter(|item| item.is_last).count();
+            self.event_counts.add("SDK last renewal sent", last as u64);
         }
-        self.event_counts.count("SDK last renewal sent");
-        SimEngineRequest::LastRenewal { receipt, age_ms }
+        let RpcItems::Checkout(items) = items else { return };
+        for sent in items {
+            let is_hedge = self.program().in_flight.values().any(|SdkRequest { rpc, .. }| {
+                let RpcItems::Checkout(others) = &rpc.items else { return false };
+                others.iter().any(|other| other.request_id == sent.request_id)
+            });
+            self.event_counts.add("SDK checkout hedged", is_hedge.into());
+            self.event_counts
+                .add("SDK replacement requested", (!sent.replaced_receipt.is_empty()).into());
+        }
     }
 
     fn receive_batch(
         &mut self,
         machine: MachineIndex,
         rpc_id: RpcId,
-        items: Vec<SimEngineRequest>,
+        items: &RpcItems,
+        requests: Vec<EngineRequest>,
     ) {
         let Some(process) = self.machines[machine].process else { return };
-        let encode: EncodeAnswers = match items.first() {
-            Some(SimEngineRequest::Checkout(_) | SimEngineRequest::Replace { .. }) => {
-                wire::encode_checkouts
-            }
-            Some(SimEngineRequest::Renew { .. } | SimEngineRequest::LastRenewal { .. }) => {
-                wire::encode_renewals
-            }
-            Some(SimEngineRequest::Checkin { .. }) => wire::encode_checkins,
-            None => {
-                let is_serving =
-                    self.processes[process].grantor.would_grant(self.clock_of(process));
-                return self.respond_to_sdk(machine, rpc_id, RpcAnswers::Health { is_serving });
-            }
+        let Some(encode) = wire::encoder(items) else {
+            let answers = wire::answer_without_items(
+                items,
+                &self.processes[process].grantor,
+                self.clock_of(process),
+            );
+            return self.respond_to_sdk(machine, rpc_id, answers);
         };
         let mut answers = Vec::new();
-        for request in items {
+        for request in requests {
             let message = EngineEnvelope { rpc_id: self.next_rpc_id(), request };
             self.trace(|| format!("call {rpc_id} arrives with item {}", message.rpc_id));
             answers.push((message.rpc_id, None));
@@ -222,8 +201,4 @@ impl SimWorld {
         self.program().machine.on_call_ended(now_ms, request.rpc.id, result.clone());
         self.perform_sdk_effects(result.as_ref().ok().map(|answers| (&request, answers)));
     }
-}
-
-fn decode_checkin(sent: &v1::CheckinItem) -> SimEngineRequest {
-    SimEngineRequest::Checkin { receipt: sent.receipt.to_vec(), is_unbroken: sent.is_unbroken }
 }

@@ -8,11 +8,18 @@ use super::layout::SiteLayout;
 use super::world::UNITS;
 use crate::event_counts::EventCounts;
 use crate::runner::SeedsSummary;
-use crate::testbed::NODES;
+use crate::testbed::{NODES, STOP_MS, TestbedFault};
 
-/// This many consecutive seeds have each layout and fault, with and without a cap.
-pub const CASES: u64 = 2 * (ServiceFault::WITHOUT_BACKUP.len() + COVERED_CASES) as u64;
+/// This many consecutive seeds have each layout and fault, with and without a cap, and the further cases.
+pub const CASES: u64 = (REGULAR_CASES + FURTHER_CASES.len()) as u64;
+const REGULAR_CASES: usize = 2 * (ServiceFault::WITHOUT_BACKUP.len() + COVERED_CASES);
 const COVERED_CASES: usize = SiteLayout::WITH_BACKUP.len() * ServiceFault::SINGLE.len();
+/// A cut line costs calls in the other layouts, because the nodes behind it have no autonomy.
+const FURTHER_CASES: [(SiteLayout, ServiceFault); 3] = [
+    (SiteLayout::WitnessAtHome, ServiceFault::PowerOff),
+    (SiteLayout::OneAndOne, ServiceFault::CutLine),
+    (SiteLayout::TwoAndTwo, ServiceFault::CutLine),
+];
 
 const RECALL_TIMEOUT_MS: u64 = 1_000;
 /// A node of a rolling restart is down for half of this time.
@@ -48,6 +55,8 @@ enum ServiceFault {
     Isolation,
     SiteKill,
     SitePowerOff,
+    /// A site and its engines are cut off from all others until all licenses would have expired.
+    CutLine,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -56,15 +65,6 @@ pub(super) struct ServiceCase {
     fault: ServiceFault,
     pub(super) is_capped: bool,
     victim: NodeIndex,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(super) enum FaultStep {
-    Stop,
-    Kill,
-    PowerOff,
-    Start,
-    SetIsolated(bool),
 }
 
 /// What the engines saw of one feature. Times are arrivals of callers, from the start of the fault.
@@ -114,6 +114,10 @@ impl ServiceCase {
             None => {
                 (SiteLayout::WithoutBackup, faults[number % faults.len()], number >= faults.len())
             }
+            Some(number) if number >= 2 * COVERED_CASES => {
+                let (layout, fault) = FURTHER_CASES[number - 2 * COVERED_CASES];
+                (layout, fault, false)
+            }
             Some(number) => {
                 let (layouts, faults) = (SiteLayout::WITH_BACKUP, ServiceFault::SINGLE);
                 let layout = layouts[number % COVERED_CASES / faults.len()];
@@ -131,44 +135,49 @@ impl ServiceCase {
     }
 
     /// The loss of the only site is no single fault, so there it is that of one node.
-    fn site_steps(self, step: FaultStep) -> Vec<(u64, NodeIndex, FaultStep)> {
+    fn site_nodes(self) -> Vec<NodeIndex> {
         let sites = self.layout.sites();
         let is_lost = |node: &NodeIndex| {
             *node == self.victim
                 || (self.layout != SiteLayout::OneSite && sites[*node] == sites[self.victim])
         };
-        (0..sites.len()).filter(is_lost).map(|node| (0, node, step)).collect()
+        (0..sites.len()).filter(is_lost).collect()
     }
 
-    /// What happens to which node, and how long after the start of the fault.
-    pub(super) fn steps(self) -> Vec<(u64, NodeIndex, FaultStep)> {
-        use FaultStep::{Kill, PowerOff, SetIsolated, Start, Stop};
-        let nodes = (0..NODES).map(|offset| (self.victim + offset) % NODES);
+    /// What happens, and how long after the start of the fault.
+    pub(super) fn steps(self) -> Vec<(u64, TestbedFault)> {
+        use TestbedFault::{Kill, PowerOff, SetIsolated, SetLineCut, Start, Stop};
+        let victim = self.victim;
+        let nodes = (0..NODES).map(|offset| (victim + offset) % NODES);
+        let isolate =
+            |node| [(0, SetIsolated(node, true)), (PARTITION_MS, SetIsolated(node, false))];
+        let site_nodes = self.site_nodes().into_iter();
         match self.fault {
             ServiceFault::RollingRestart => nodes
                 .zip((0..).map(|turn| turn * RESTART_INTERVAL_MS))
                 .flat_map(|(node, at_ms)| {
-                    [(at_ms, node, Stop), (at_ms + RESTART_INTERVAL_MS / 2, node, Start)]
+                    [(at_ms, Stop(node, STOP_MS)), (at_ms + RESTART_INTERVAL_MS / 2, Start(node))]
                 })
                 .collect(),
-            ServiceFault::Kill => vec![(0, self.victim, Kill)],
+            ServiceFault::Kill => vec![(0, Kill(victim))],
             ServiceFault::Crash => {
-                vec![(0, self.victim, Kill), (RESTART_INTERVAL_MS / 2, self.victim, Start)]
+                vec![(0, Kill(victim)), (RESTART_INTERVAL_MS / 2, Start(victim))]
             }
-            ServiceFault::Isolation => vec![
-                (0, self.victim, SetIsolated(true)),
-                (PARTITION_MS, self.victim, SetIsolated(false)),
-            ],
-            ServiceFault::SiteKill => self.site_steps(Kill),
-            ServiceFault::SitePowerOff => self.site_steps(PowerOff),
-            ServiceFault::PowerOff => vec![(0, self.victim, PowerOff)],
-            ServiceFault::Partition => nodes
-                .flat_map(|node| {
-                    [(0, node, SetIsolated(true)), (PARTITION_MS, node, SetIsolated(false))]
-                })
-                .collect(),
+            ServiceFault::Isolation => isolate(victim).into(),
+            ServiceFault::SiteKill => site_nodes.map(|node| (0, Kill(node))).collect(),
+            ServiceFault::SitePowerOff => site_nodes.map(|node| (0, PowerOff(node))).collect(),
+            ServiceFault::PowerOff => vec![(0, PowerOff(victim))],
+            ServiceFault::Partition => nodes.flat_map(isolate).collect(),
             ServiceFault::LongOutage => {
-                nodes.take(2).flat_map(|node| [(0, node, Kill), (OUTAGE_MS, node, Start)]).collect()
+                nodes.take(2).flat_map(|node| [(0, Kill(node)), (OUTAGE_MS, Start(node))]).collect()
+            }
+            ServiceFault::CutLine => {
+                let site = self.layout.sites()[victim];
+                let engines =
+                    (0..NODES).filter(|engine| self.layout.site_of_engine(*engine) == site);
+                let set_cut =
+                    |is_cut| SetLineCut(self.site_nodes(), engines.clone().collect(), is_cut);
+                vec![(0, set_cut(true)), (OUTAGE_MS, set_cut(false))]
             }
         }
     }
@@ -184,7 +193,7 @@ impl ServiceCase {
             | ServiceFault::SiteKill
             | ServiceFault::SitePowerOff => FROZEN_MS,
             ServiceFault::Partition => PARTITION_MS + RECOVERY_MS,
-            ServiceFault::LongOutage => OUTAGE_MS + RECOVERY_MS,
+            ServiceFault::LongOutage | ServiceFault::CutLine => OUTAGE_MS + RECOVERY_MS,
         }
     }
 
@@ -245,7 +254,8 @@ impl ServiceCase {
             | ServiceFault::Crash
             | ServiceFault::Isolation
             | ServiceFault::SiteKill
-            | ServiceFault::SitePowerOff => [0; 3],
+            | ServiceFault::SitePowerOff
+            | ServiceFault::CutLine => [0; 3],
             // Without a quorum, safety forbids grants.
             ServiceFault::Partition | ServiceFault::LongOutage => [1_000; 3],
         }

@@ -3,12 +3,11 @@
 
 use leasehold_client::state_machine::RpcItems;
 use leasehold_ledger::time::Timings;
+use leasehold_machines::commands::production_set;
 use leasehold_messages::ResponseTicket;
-use leasehold_types::entitlement::FeatureLine;
 use leasehold_wire::v1;
 
 use super::tampering::{forged_list, forged_unfreeze};
-use crate::entitlements::{parse, production_set};
 use crate::mutation::Mutation;
 use crate::testbed::stage::{FEATURE, SceneStage};
 
@@ -37,7 +36,7 @@ const SCENES: [ServiceScript; 7] = [
 
 pub(super) fn run(seed: u64, mutation: Option<Mutation>) -> Result<(), String> {
     let script = SCENES[usize::try_from(seed).unwrap_or(0) % SCENES.len()];
-    let set = production_set("main", vec![FeatureLine { feature: parse(FEATURE), units: 1 }]);
+    let set = production_set("main", [(FEATURE, 1)]);
     let mut stage = SceneStage::new(mutation, vec![set]);
     stage.wait(seed / SCENES.len() as u64 * PHASE_STEP_MS % Timings::default().heartbeat_ms);
     stage.begin_calls(0, TENANT, 1);
@@ -70,7 +69,7 @@ fn late_checkin(
     trusting: &[Mutation],
 ) -> Result<(), String> {
     grant_again_and_die(stage, &receipt)?;
-    if stage.cluster.driver.mutation.is_some_and(|mutation| trusting.contains(&mutation)) {
+    if stage.cluster.hooks.mutation.is_some_and(|mutation| trusting.contains(&mutation)) {
         stage.cluster.propose(Vec::from_iter(forged_list(&receipt)));
     }
     let granted = check_in_and_call(stage, receipt);
@@ -134,8 +133,9 @@ fn delayed_hand_over(stage: &mut SceneStage, receipt: Vec<u8>) -> Result<(), Str
         grantor.handle_hand_over(now, &receipt, dead_node, UNKNOWN_TICKET);
     });
     stage.wait(26_000);
-    if stage.cluster.driver.mutation == Some(Mutation::WaitIgnoresLaterMove) {
-        stage.cluster.propose(vec![forged_unfreeze(&stage.cluster.replica.ledger)]);
+    if stage.cluster.hooks.mutation == Some(Mutation::WaitIgnoresLaterMove) {
+        let unfreeze = forged_unfreeze(stage.cluster.ledger());
+        stage.cluster.propose(vec![unfreeze]);
         stage.wait(STEP_MS);
     }
     let granted = stage.begin_calls(0, TENANT, 1);

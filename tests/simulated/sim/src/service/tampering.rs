@@ -6,11 +6,11 @@ use leasehold_grantor::receipt::Receipt;
 use leasehold_ledger::command::{AllocationLine, Command, ListedLine};
 use leasehold_ledger::time::{Moment, Timings};
 use leasehold_ledger::{AllocationState, Catalog, Claim, Ledger, NodeView, Replica};
+use leasehold_machines::commands::first_receipt_key;
 use leasehold_messages::{
     AllocationResult, LedgerOperation, OperationResponse, PeerResponse, UnitBreakdown,
 };
 
-use crate::entitlements::first_receipt_key;
 use crate::mutation::Mutation;
 use crate::timing_mutations::forged_freezes;
 
@@ -48,7 +48,7 @@ pub(crate) fn mutate_suspicion(mutation: Option<Mutation>, ledger: &Ledger, comm
         // The set starts, but the node is not suspected.
         (Some(Mutation::SuspectedPermitsNotLocked), Command::Suspect { .. }) => {
             *command = Command::Activate {
-                set: crate::entitlements::parse("spare"),
+                set: leasehold_machines::commands::parse("spare"),
                 for_ms: None,
                 is_drill: false,
             };

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_client::state_machine::{CheckoutKey, NodeIndex};
+use leasehold_client::state_machine::CheckoutKey;
 use leasehold_ledger::id::PoolId;
 
 use super::LOADS;
-use super::faults::{CallerRecord, FaultStep, ServiceCase};
+use super::faults::{CallerRecord, ServiceCase};
 use crate::event::EngineIndex;
 use crate::mutation::Mutation;
 use crate::rng::SeededRng;
@@ -38,7 +38,6 @@ enum ServiceTimer {
     CallerArrives(PhoneLine),
     CallEnds(PhoneLine, CheckoutKey),
     CheckBackupSet,
-    Fault(NodeIndex, FaultStep),
 }
 
 #[derive(Default)]
@@ -53,7 +52,6 @@ pub(super) struct ServiceWorld {
     cluster: Testbed<ServiceTimer>,
     engines: [ServiceEngine; NODES],
     fault_at_ms: u64,
-    end_ms: u64,
     records: [CallerRecord; 3],
 }
 
@@ -62,20 +60,16 @@ impl ServiceWorld {
         let mut rng = SeededRng::new(seed);
         let mut cluster = case.layout.start(case.is_capped);
         cluster.delays.failed_recall_ms = case.failed_recall_ms();
-        cluster.driver.mutation = mutation;
+        cluster.hooks.mutation = mutation;
         // The fault may come at any time between two heartbeats or renewals.
         let fault_at_ms = FAULT_AT_MS + rng.below(10_000);
-        for (after_ms, node, step) in case.steps() {
-            cluster.set_timer(
-                fault_at_ms + after_ms - cluster.now_ms,
-                ServiceTimer::Fault(node, step),
-            );
+        for (after_ms, fault) in case.steps() {
+            cluster.plan_fault(fault_at_ms + after_ms, fault);
         }
+        let start_ms = cluster.now_ms;
+        cluster.set_deadline(fault_at_ms + case.normal_after_ms() + AFTERMATH_MS - start_ms);
         if case.layout.has_quorum_after_each_fault() {
-            cluster.set_timer(
-                fault_at_ms + FROZEN_AT_MS - cluster.now_ms,
-                ServiceTimer::CheckBackupSet,
-            );
+            cluster.set_timer(fault_at_ms + FROZEN_AT_MS - start_ms, ServiceTimer::CheckBackupSet);
         }
         for (feature, lines) in LOADS.into_iter().enumerate() {
             for (number, engine) in (0..lines).zip((0..NODES).cycle()) {
@@ -89,22 +83,19 @@ impl ServiceWorld {
             cluster.add_engine(engine, client);
         }
         let engines = Default::default();
-        let end_ms = fault_at_ms + case.normal_after_ms() + AFTERMATH_MS;
-        Self { rng, cluster, engines, fault_at_ms, end_ms, records: Default::default() }
+        Self { rng, cluster, engines, fault_at_ms, records: Default::default() }
     }
 
     /// Returns a record for each feature, or the first broken rule of the testbed.
     pub(super) fn run(mut self) -> Result<[CallerRecord; 3], String> {
-        while let Some(event) = self.cluster.next_event()
-            && self.cluster.now_ms < self.end_ms
-        {
+        while let Some(event) = self.cluster.next_event() {
             match event {
                 DriverEvent::Timer(timer) => self.on_timer(&timer),
                 DriverEvent::Call(engine, key, news) => self.note_news(engine, key, news),
                 DriverEvent::RpcCompleted(..) => {}
             }
         }
-        self.cluster.driver.violations.into_iter().next().map_or(Ok(self.records), Err)
+        self.cluster.verdict().map(|()| self.records)
     }
 
     fn on_timer(&mut self, timer: &ServiceTimer) {
@@ -120,18 +111,11 @@ impl ServiceWorld {
                 self.cluster.set_timer(GAP_MS, ServiceTimer::CallerArrives(line));
             }
             ServiceTimer::CheckBackupSet => self.check_backup_set(),
-            ServiceTimer::Fault(node, step) => match step {
-                FaultStep::Stop => self.cluster.stop(node),
-                FaultStep::Kill => self.cluster.kill(node),
-                FaultStep::PowerOff => self.cluster.power_off(node),
-                FaultStep::Start => self.cluster.start(node),
-                FaultStep::SetIsolated(is_isolated) => self.cluster.set_isolated(node, is_isolated),
-            },
         }
     }
 
     fn check_backup_set(&mut self) {
-        let ledger = &self.cluster.replica.ledger;
+        let ledger = self.cluster.ledger();
         let has_frozen = ledger.all_pool_totals().values().any(|totals| !totals.frozen.is_zero());
         let is_unused = |pool: &PoolId| ledger.unused_backup_of(*pool).is_some();
         let connected = self.cluster.machines.iter().filter(|machine| machine.is_connected());
@@ -150,7 +134,7 @@ impl ServiceWorld {
         } else {
             return;
         };
-        self.cluster.driver.violations.push(violation.to_owned());
+        self.cluster.hooks.violations.push(violation.to_owned());
     }
 
     fn note_news(&mut self, engine: EngineIndex, key: CheckoutKey, news: CallNews) {

@@ -7,10 +7,10 @@ use leasehold_grantor::receipt::Receipt;
 use leasehold_ledger::Catalog;
 use leasehold_ledger::id::{CheckoutId, ClientId, Epoch, TenantId};
 use leasehold_ledger::policy::{ActivePolicy, CallTag, PolicyRule};
+use leasehold_machines::clock::{MS, SECOND, TrueTime};
 use leasehold_messages::{Denial, DenialKind, FeatureUnits};
 
 use super::caps::CapExceptions;
-use crate::clock::{MS, SECOND, TrueTime};
 use crate::engine::EngineStage;
 use crate::event::{EngineIndex, ProcessIndex};
 use crate::plan::SLOW_SYNCS;

@@ -19,10 +19,10 @@ use leasehold_grantor::receipt::Receipt;
 use leasehold_ledger::id::{AllocationId, CheckoutId, Epoch, PoolId};
 use leasehold_ledger::policy::Cap;
 use leasehold_ledger::{AllocationState, SetRecord};
+use leasehold_machines::clock::MS;
 use leasehold_messages::FeatureUnits;
 
 use super::calls::CallFacts;
-use crate::clock::MS;
 use crate::engine::EngineStage;
 use crate::event::ProcessIndex;
 use crate::process::SimProcess;

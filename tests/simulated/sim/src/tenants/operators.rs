@@ -7,17 +7,16 @@
 //! | `dialer-1` | `dialer` | |
 //! | `shared-ivr` | `default` | `acme`, and `guest`, which some policies lack |
 
-use leasehold_ledger::command::{Command, Provenance};
+use leasehold_ledger::command::{Announcement, Command};
 use leasehold_ledger::id::{ClientId, FeatureId, ShortText, TenantName};
 use leasehold_ledger::policy::{CallTag, EvictionFilter, Policy, TenantRules};
 use leasehold_ledger::units::Units;
 use leasehold_ledger::{FLOOR_LEVEL, SupportedLevels, TenantCommand};
+use leasehold_machines::clock::{MS, SECOND};
+use leasehold_machines::commands::{announcement, parse};
 
-use crate::clock::{MS, SECOND};
-use crate::entitlements::parse;
 use crate::event::{EngineIndex, SimEvent};
 use crate::fault::SimFault;
-use crate::metering::announcement;
 use crate::rng::SeededRng;
 use crate::world::SimWorld;
 
@@ -148,10 +147,11 @@ impl SimWorld {
     }
 
     fn upgrade_commands(&self) -> Vec<Command> {
-        let announcements = self
-            .processes
-            .iter()
-            .map(|process| announcement(process.node, process.id, Provenance::InPlace));
+        let announcements = self.processes.iter().map(|process| {
+            let announcement = announcement(self.machines[process.machine].role);
+            let announcement = Announcement { process: process.id, ..announcement };
+            Command::Announce { node: process.node, announcement }
+        });
         let to = SupportedLevels::THIS_BUILD.highest;
         let raise = Command::RaiseLevel { from: self.raft.ledger.level(), to };
         announcements.chain([raise]).collect()

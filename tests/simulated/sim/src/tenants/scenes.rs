@@ -7,11 +7,11 @@
 
 use leasehold_ledger::id::ShortText;
 use leasehold_ledger::policy::{ANY_CLIENT, TenantRules};
-use leasehold_ledger::units::Units;
-use leasehold_types::entitlement::{FeatureLine, LicenseSet, SetKind};
+use leasehold_ledger::testing::fixture::{backup_for, unit_count};
+use leasehold_machines::commands::{parse, production_set};
+use leasehold_types::entitlement::LicenseSet;
 
 use super::{FIRST_TENANT_SEED, tampering};
-use crate::entitlements::{parse, production_set};
 use crate::event_counts::EventCounts;
 use crate::mutation::Mutation;
 use crate::plan::FIRST_DENSE_SEED;
@@ -114,8 +114,7 @@ fn isolated_site(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
 }
 
 fn backup_set(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
-    let covers = vec![parse("east")];
-    let backup = LicenseSet { kind: SetKind::Backup, covers, ..floating("backup", 3 * size) };
+    let backup = backup_for("east", floating("backup", 3 * size));
     let mut stage = SceneStage::new(mutation, vec![autonomous(3 * size), backup]);
     stage.set_policy([("acme", capped(size))]);
     stage.begin_calls(0, "acme", size);
@@ -219,10 +218,11 @@ fn unconfirmed_cap(mutation: Option<Mutation>, size: u64) -> Result<(), String> 
     stage.cluster.set_isolated(0, true);
     stage.set_policy([("acme", capped(size))]);
     if mutation == Some(Mutation::PolicyConfirmedEarly) {
-        stage.cluster.propose(tampering::forged_confirmations(&stage.cluster.replica.ledger));
+        let confirmations = tampering::forged_confirmations(stage.cluster.ledger());
+        stage.cluster.propose(confirmations);
     }
     stage.wait(1_000);
-    if !stage.cluster.replica.ledger.unconfirmed_nodes().is_empty() {
+    if !stage.cluster.ledger().unconfirmed_nodes().is_empty() {
         stage.cluster.set_isolated(0, false);
         stage.wait(SETTLE_MS);
     }
@@ -232,11 +232,11 @@ fn unconfirmed_cap(mutation: Option<Mutation>, size: u64) -> Result<(), String> 
 
 fn dead_node(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
     let mut stage = stage_with_calls(mutation, capped(size), size);
-    stage.cluster.driver.engine_without_renewals = Some(0);
+    stage.cluster.links.engine_without_renewals = Some(0);
     stage.cluster.power_off(0);
     stage.wait(15_000);
     if mutation == Some(Mutation::PermitsNotFrozen) {
-        let release = tampering::early_permit_release(&stage.cluster.replica.ledger);
+        let release = tampering::early_permit_release(stage.cluster.ledger());
         stage.cluster.propose(Vec::from_iter(release));
     }
     stage.wait(1_000);
@@ -287,7 +287,7 @@ fn waiting_at_cap(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
     (0..size).for_each(|_| stage.request(1, "acme", 1, 10_000));
     stage.wait(100);
     let node = stage.cluster.machines[1].id;
-    let (drawn, _) = stage.cluster.replica.ledger.live_and_frozen_units(node);
+    let (drawn, _) = stage.cluster.ledger().live_and_frozen_units(node);
     stage.require("licenses drawn for a full tenant", drawn, 0)
 }
 
@@ -316,7 +316,7 @@ fn require_reserved(stage: &mut SceneStage, tenant: &str, units: u64) -> Result<
 }
 
 fn floating(name: &str, units: u64) -> LicenseSet {
-    production_set(name, vec![FeatureLine { feature: parse(FEATURE), units }])
+    production_set(name, [(FEATURE, units)])
 }
 
 fn autonomous(units: u64) -> LicenseSet {
@@ -328,11 +328,11 @@ fn unlimited() -> TenantRules {
 }
 
 fn capped(units: u64) -> TenantRules {
-    let cap = [(parse(FEATURE), Units::new(units).unwrap_or_default())].into();
+    let cap = [(parse(FEATURE), unit_count(units))].into();
     TenantRules { cap, ..unlimited() }
 }
 
 fn reserved(units: u64) -> TenantRules {
-    let reserve = [(parse(FEATURE), Units::new(units).unwrap_or_default())].into();
+    let reserve = [(parse(FEATURE), unit_count(units))].into();
     TenantRules { reserve, ..unlimited() }
 }

@@ -9,9 +9,9 @@ use leasehold_ledger::id::{NodeId, TenantId};
 use leasehold_ledger::policy::Tenant;
 use leasehold_ledger::units::Units;
 use leasehold_ledger::{AllocationState, Catalog, FrozenLease, Ledger, NodeView, TenantCommand};
+use leasehold_machines::commands::first_receipt_key;
 use leasehold_messages::{AllocationRequest, DenialKind};
 
-use crate::entitlements::first_receipt_key;
 use crate::event::ProcessIndex;
 use crate::mutation::Mutation;
 use crate::world::SimWorld;

@@ -31,6 +31,7 @@ pub(crate) enum CallNews {
 pub(crate) struct SdkClient {
     engine: EngineIndex,
     machine: ClientMachine,
+    nodes: usize,
     next_report_ms: u64,
     failed_reports: usize,
 }
@@ -41,17 +42,18 @@ impl SdkClient {
         Self::near(engine, &is_near, first_request_id)
     }
 
-    /// `is_near` says for each node whether it is at the engine's site.
+    /// `is_near` says for each node whether it is at the engine's site. Discovery lists no witness, so
+    /// those come after these nodes.
     pub(crate) fn near(engine: EngineIndex, is_near: &[bool], first_request_id: u128) -> Self {
         let router = Router::new(is_near, SDK_TIMEOUTS.call_ms, engine as u64);
         let machine = ClientMachine::new(SDK_TIMEOUTS, router, first_request_id);
-        Self { engine, machine, next_report_ms: 0, failed_reports: 0 }
+        Self { engine, machine, nodes: is_near.len(), next_report_ms: 0, failed_reports: 0 }
     }
 
     fn report_failures<Timer>(&mut self, cluster: &mut Testbed<Timer>) {
         let Some(report) = self.machine.failure_report(cluster.now_ms) else { return };
         self.next_report_ms = cluster.now_ms + REPORT_INTERVAL_MS;
-        let node = (report.node + self.failed_reports) % cluster.machines.len();
+        let node = (report.node + self.failed_reports) % self.nodes;
         if cluster.report_failures(self.engine, node, &report) {
             self.machine.on_failures_reported(&report);
             self.failed_reports = 0;

@@ -19,11 +19,11 @@ impl<Timer> Testbed<Timer> {
         engine: EngineIndex,
         client: impl LicenseClient<Timer> + 'static,
     ) {
-        self.driver.engines.insert(engine, HostedClient { client: Box::new(client), wake_ms: 0 });
+        self.engines.insert(engine, HostedClient { client: Box::new(client), wake_ms: 0 });
     }
 
     pub(crate) fn crash_engine(&mut self, engine: EngineIndex) {
-        self.driver.engines.remove(&engine);
+        self.engines.remove(&engine);
     }
 
     /// Asks for one unit of each feature.
@@ -62,10 +62,10 @@ impl<Timer> Testbed<Timer> {
         work: impl FnOnce(&mut dyn LicenseClient<Timer>, u64) -> R,
     ) -> Option<R> {
         let now_ms = self.now_ms;
-        let mut hosted = self.driver.engines.remove(&engine)?;
+        let mut hosted = self.engines.remove(&engine)?;
         let result = work(hosted.client.as_mut(), now_ms);
         for (key, news) in hosted.client.poll(self) {
-            self.driver.news.push_back((engine, key, news));
+            self.news.push_back((engine, key, news));
         }
         if let Some(wake_ms) = hosted.client.next_wake().map(|at_ms| at_ms.max(now_ms + 1))
             && (hosted.wake_ms <= now_ms || wake_ms < hosted.wake_ms)
@@ -73,7 +73,7 @@ impl<Timer> Testbed<Timer> {
             hosted.wake_ms = wake_ms;
             self.enqueue(wake_ms - now_ms, TestbedEvent::EngineWake(engine));
         }
-        self.driver.engines.insert(engine, hosted);
+        self.engines.insert(engine, hosted);
         Some(result)
     }
 }

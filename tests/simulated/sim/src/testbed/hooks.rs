@@ -1,39 +1,50 @@
-//! What the testbed does whenever the cluster calls a state machine: it supplies the clocks, applies
+//! What the testbed does whenever the cluster calls a state machine: it applies
 //! the mutation, counts the traffic, and checks sizes and invariants.
 
 use leasehold_grantor::Grantor;
 use leasehold_ledger::command::{AllocationAction, Command};
 use leasehold_ledger::id::NodeId;
-use leasehold_ledger::time::{Moment, Now};
+use leasehold_ledger::time::Now;
 use leasehold_ledger::{Catalog, Ledger, NodeView};
 use leasehold_messages::{PeerRequest, PeerResponse};
 
-use super::{ClusterTraffic, TestbedDriver};
-use crate::clock::MS;
-use crate::memory_cluster::{ClusterDriver, MachineIndex};
+use leasehold_machines::ClusterHooks;
+
 use crate::message_mutations::map_view;
+use crate::mutation::Mutation;
 use crate::service::tampering as service_tampering;
 use crate::tenants::tampering;
 
 /// The largest log entry that a node accepts, and the largest answer.
 const MAX_ENTRY_BYTES: usize = 3 << 20;
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
-/// A retired grantor never wants to be woken. This moment is after every run, and overflows no clock.
-const NEVER: Moment = Moment(1 << 40);
 
-impl<Timer> ClusterDriver for TestbedDriver<Timer> {
-    fn leader_clock(&self, at_ms: u64) -> Now {
-        self.leader_clock.now(at_ms * MS)
-    }
+#[derive(Default)]
+pub(crate) struct TestbedHooks {
+    /// Only the mutations for tenants and of `service` have an effect.
+    pub(crate) mutation: Option<Mutation>,
+    pub(crate) traffic: ClusterTraffic,
+    pub(crate) violations: Vec<String>,
+}
 
-    fn machine_clock(&self, machine: MachineIndex, at_ms: u64) -> Now {
-        self.clocks[machine].now(at_ms * MS)
-    }
+/// What the nodes have sent to each other.
+#[derive(Clone, Debug, Default)]
+pub struct ClusterTraffic {
+    /// How often a running node was asked to hand over a checkout.
+    pub hand_overs: u64,
+    /// The highest number of hand-overs in one second.
+    pub max_hand_overs_per_second: u64,
+    /// How often the ledger was asked to reclaim a checkout.
+    pub reclaims: u64,
+    pub commits: u64,
+    pub log_bytes: usize,
+    pub largest_entry_bytes: usize,
+    pub largest_answer_bytes: usize,
+    /// The second of the newest hand-over, and how many there were in that second.
+    recent_hand_overs: (u64, u64),
+}
 
-    fn time_of(&self, machine: MachineIndex, moment: Moment) -> u64 {
-        self.clocks[machine].true_time_of(moment.min(NEVER), 0).div_ceil(MS)
-    }
-
+impl ClusterHooks for TestbedHooks {
     fn run_grantor<R>(
         &mut self,
         node: NodeId,

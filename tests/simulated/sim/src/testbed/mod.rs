@@ -5,42 +5,41 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `nodes` | faults of nodes, and elections |
-//! | `hooks` | clocks, mutations, and checks of sizes |
+//! | `faults` | faults of nodes and links, and elections |
+//! | `hooks` | mutations, and checks of sizes |
 //! | `service`, `wire` | the nodes' gRPC service for engines |
 //! | `engines`, `client`, `plain_client` | engines with the SDK, and without it |
 //! | `stage` | single requests, for scripts |
 
 pub(crate) mod client;
 mod engines;
+mod faults;
 mod hooks;
-mod nodes;
 pub(crate) mod plain_client;
 mod service;
 pub(crate) mod stage;
 pub(crate) mod wire;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::{Deref, DerefMut};
 
 use client::CallNews;
 use engines::HostedClient;
-use leasehold_client::state_machine::{
-    CheckoutKey, MachineTimeouts, NodeIndex, OutgoingRpc, RpcId,
-};
-use leasehold_ledger::TenantCommand;
-use leasehold_ledger::command::Command;
-use leasehold_ledger::id::{NodeId, ProcessId};
-use leasehold_ledger::policy::{Policy, TenantRules};
-use leasehold_messages::ResponseTicket;
+use faults::EngineLinks;
+use hooks::TestbedHooks;
+use leasehold_client::state_machine::{CheckoutKey, MachineTimeouts, NodeIndex, OutgoingRpc};
+use leasehold_ledger::id::ProcessId;
+use leasehold_ledger::policy::TenantRules;
+use leasehold_machines::clock::LocalClock;
+use leasehold_machines::commands::policy_command;
+use leasehold_machines::{ClusterDelays, ClusterSetup, EventQueue, MemoryCluster, NodeRole};
 use leasehold_types::entitlement::LicenseSet;
-use service::PartialResponse;
+use service::OpenRpcs;
 
-use crate::clock::LocalClock;
-use crate::entitlements::{node_name, parse};
 use crate::event::EngineIndex;
-use crate::memory_cluster::{ClusterDelays, MemoryCluster};
-use crate::mutation::Mutation;
 
+pub(crate) use faults::{STOP_MS, TestbedFault};
+pub use hooks::ClusterTraffic;
 pub(crate) use service::{CompletedRpc, engine_address};
 
 /// The size of most clusters.
@@ -54,55 +53,14 @@ const DELAYS: ClusterDelays =
     ClusterDelays { message_ms: MESSAGE_MS, commit_ms: 4, failed_recall_ms: 0 };
 
 /// `Timer` is the type of the simulation's own events.
-pub(crate) type Testbed<Timer> = MemoryCluster<TestbedDriver<Timer>>;
-
-pub(crate) struct TestbedDriver<Timer> {
-    /// Requests of these engines to these nodes are lost.
-    pub(crate) cut_links: BTreeSet<(EngineIndex, NodeIndex)>,
-    /// The renewals of this engine's running calls are lost.
-    pub(crate) engine_without_renewals: Option<EngineIndex>,
-    /// This node's answers to engines are lost.
-    pub(crate) mute_node: Option<NodeIndex>,
-    /// When those answers had a grant, and for which engine.
-    pub(crate) lost_grants: Vec<(EngineIndex, u64)>,
-    /// Only the mutations for tenants and of `service` have an effect.
-    pub(crate) mutation: Option<Mutation>,
-    pub(crate) traffic: ClusterTraffic,
-    /// How many renewals each engine has sent to each node.
-    pub(crate) renewals: BTreeMap<(EngineIndex, NodeIndex), usize>,
-    pub(crate) violations: Vec<String>,
-    /// The clock of the replica and the allocator. It has no drift.
-    leader_clock: LocalClock,
-    clocks: Vec<LocalClock>,
+pub(crate) struct Testbed<Timer> {
+    cluster: MemoryCluster<TestbedHooks>,
+    pub(crate) links: EngineLinks,
+    rpcs: OpenRpcs,
     engines: BTreeMap<EngineIndex, HostedClient<Timer>>,
     news: VecDeque<(EngineIndex, CheckoutKey, CallNews)>,
     last_leader: NodeIndex,
-    last_ticket: ResponseTicket,
-    /// The RPC of each item that a grantor has not answered yet, and the item's position in it.
-    tickets: BTreeMap<ResponseTicket, (EngineIndex, RpcId, usize)>,
-    partial_responses: BTreeMap<(EngineIndex, RpcId), PartialResponse>,
-    /// The RPCs whose engines still wait for the result.
-    awaited_rpcs: BTreeSet<(EngineIndex, RpcId)>,
-    /// Events by their time, and then by the order in which they were scheduled.
-    queue: BTreeMap<(u64, u64), TestbedEvent<Timer>>,
-    last_event_number: u64,
-}
-
-/// What the nodes have sent to each other.
-#[derive(Clone, Debug, Default)]
-pub struct ClusterTraffic {
-    /// How often a running node was asked to hand over a checkout.
-    pub hand_overs: u64,
-    /// The highest number of hand-overs in one second.
-    pub max_hand_overs_per_second: u64,
-    /// How often the ledger was asked to reclaim a checkout.
-    pub reclaims: u64,
-    pub commits: u64,
-    pub log_bytes: usize,
-    pub largest_entry_bytes: usize,
-    pub largest_answer_bytes: usize,
-    /// The second of the newest hand-over, and how many there were in that second.
-    recent_hand_overs: (u64, u64),
+    queue: EventQueue<TestbedEvent<Timer>>,
 }
 
 pub(crate) enum DriverEvent<Timer> {
@@ -114,6 +72,8 @@ pub(crate) enum DriverEvent<Timer> {
 
 enum TestbedEvent<Timer> {
     Timer(Timer),
+    Fault(TestbedFault),
+    Deadline,
     Exit(NodeIndex, ProcessId),
     Election,
     EngineWake(EngineIndex),
@@ -121,67 +81,69 @@ enum TestbedEvent<Timer> {
     ToEngine(EngineIndex, CompletedRpc),
 }
 
+impl<Timer> Deref for Testbed<Timer> {
+    type Target = MemoryCluster<TestbedHooks>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.cluster
+    }
+}
+
+impl<Timer> DerefMut for Testbed<Timer> {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.cluster
+    }
+}
+
 impl<Timer> Testbed<Timer> {
-    /// Starts a node for each site and clock. The last one leads.
-    pub(crate) fn new<'a>(
-        clock: LocalClock,
-        machines: impl IntoIterator<Item = (&'a str, LocalClock)>,
-        sets: Vec<LicenseSet>,
-    ) -> Self {
-        let (sites, clocks): (Vec<&str>, Vec<LocalClock>) = machines.into_iter().unzip();
-        let driver = TestbedDriver {
-            cut_links: BTreeSet::new(),
-            engine_without_renewals: None,
-            mute_node: None,
-            lost_grants: Vec::new(),
-            mutation: None,
-            traffic: ClusterTraffic::default(),
-            violations: Vec::new(),
-            leader_clock: clock,
-            clocks,
-            renewals: BTreeMap::new(),
+    /// Starts a granting node at each of these sites. The last one leads.
+    pub(crate) fn new(sites: &[&str], sets: Vec<LicenseSet>) -> Self {
+        Self::with_clock(LocalClock::default(), sites, sets)
+    }
+
+    pub(crate) fn with_clock(clock: LocalClock, sites: &[&str], sets: Vec<LicenseSet>) -> Self {
+        let setup =
+            ClusterSetup { start_ms: 1_000, delays: DELAYS, clock, ..ClusterSetup::default() };
+        let mut cluster = MemoryCluster::bootstrap(TestbedHooks::default(), setup);
+        sites.iter().for_each(|site| cluster.add_node(None, site, NodeRole::Granting));
+        cluster.install(sets);
+        Self {
+            cluster,
+            links: EngineLinks::default(),
+            rpcs: OpenRpcs::default(),
             engines: BTreeMap::new(),
             news: VecDeque::new(),
             last_leader: sites.len() - 1,
-            tickets: BTreeMap::new(),
-            last_ticket: 0,
-            partial_responses: BTreeMap::new(),
-            awaited_rpcs: BTreeSet::new(),
-            queue: BTreeMap::new(),
-            last_event_number: 0,
-        };
-        let mut testbed = Self::bootstrap(driver, 1_000, DELAYS);
-        for (site, id) in sites.into_iter().zip(1..) {
-            testbed.add_node(node_name(NodeId(id)), site);
+            queue: EventQueue::default(),
         }
-        testbed.install(sets);
-        testbed
     }
 
-    /// Runs the cluster until there is an event for the simulation.
+    /// Runs the cluster until there is an event for the simulation. `None`: a deadline has come.
     pub(crate) fn next_event(&mut self) -> Option<DriverEvent<Timer>> {
         loop {
-            if let Some((engine, key, news)) = self.driver.news.pop_front() {
+            if let Some((engine, key, news)) = self.news.pop_front() {
                 return Some(DriverEvent::Call(engine, key, news));
             }
             self.perform_effects();
             while let Some((_, ticket, answer)) = self.answers.pop_front() {
                 self.answer_engine(ticket, answer);
             }
-            let (at_ms, _) = *self.driver.queue.first_key_value()?.0;
+            let at_ms = self.queue.next_time()?;
             if self.step(at_ms) {
                 continue;
             }
-            let (_, event) = self.driver.queue.pop_first()?;
+            let (_, event) = self.queue.pop()?;
             match event {
                 TestbedEvent::Timer(timer) => return Some(DriverEvent::Timer(timer)),
                 TestbedEvent::ToEngine(engine, completed) => {
-                    if self.driver.awaited_rpcs.remove(&(engine, completed.id)) {
+                    if self.rpcs.awaited.remove(&(engine, completed.id)) {
                         self.cancel_at_node(engine, completed.id);
                         self.complete_at_engine(engine, &completed);
                         return Some(DriverEvent::RpcCompleted(engine, completed));
                     }
                 }
+                TestbedEvent::Deadline => return None,
+                TestbedEvent::Fault(fault) => self.inject(fault),
                 TestbedEvent::FromEngine(engine, rpc) => self.on_engine_rpc(engine, rpc),
                 TestbedEvent::Exit(node, process) => self.exit(node, process),
                 TestbedEvent::Election => self.elect(),
@@ -195,27 +157,34 @@ impl<Timer> Testbed<Timer> {
         &mut self,
         tenants: impl IntoIterator<Item = (&'a str, TenantRules)>,
     ) {
-        let tenants = tenants.into_iter().map(|(name, rules)| (parse(name), rules));
-        let policy = Policy { tenants: tenants.collect() };
-        let after = self.replica.ledger.policy().revision();
-        self.propose(vec![Command::Tenants(TenantCommand::SetPolicy { after, policy })]);
+        let command = policy_command(self.ledger(), tenants);
+        self.propose(vec![command]);
     }
 
-    pub(crate) fn step_wall_clocks(&mut self, by_ms: i64) {
-        let clocks = self.driver.clocks.iter_mut().chain([&mut self.driver.leader_clock]);
-        clocks.for_each(|clock| clock.step_wall(by_ms));
+    pub(crate) fn set_deadline(&mut self, after_ms: u64) {
+        self.enqueue(after_ms, TestbedEvent::Deadline);
+    }
+
+    /// `at_ms` counts from the start of the run.
+    pub(crate) fn plan_fault(&mut self, at_ms: u64, fault: TestbedFault) {
+        self.queue.push(at_ms, TestbedEvent::Fault(fault));
     }
 
     pub(crate) fn set_timer(&mut self, after_ms: u64, timer: Timer) {
         self.enqueue(after_ms, TestbedEvent::Timer(timer));
     }
 
+    /// The first broken rule.
+    pub(crate) fn verdict(&self) -> Result<(), String> {
+        self.hooks.violations.first().cloned().map_or(Ok(()), Err)
+    }
+
     pub(crate) fn record_violation(&mut self, violation: &str) {
-        self.driver.violations.push(format!("after {} ms: {violation}", self.now_ms));
+        let violation = format!("after {} ms: {violation}", self.now_ms);
+        self.hooks.violations.push(violation);
     }
 
     fn enqueue(&mut self, after_ms: u64, event: TestbedEvent<Timer>) {
-        self.driver.last_event_number += 1;
-        self.driver.queue.insert((self.now_ms + after_ms, self.driver.last_event_number), event);
+        self.queue.push(self.cluster.now_ms + after_ms, event);
     }
 }

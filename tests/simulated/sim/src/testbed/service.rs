@@ -1,15 +1,17 @@
 //! Stands in for a node's gRPC service: it passes the items of a batched RPC to the node's grantor,
 //! collects their answers, and sends the response.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 
 use leasehold_client::state_machine::{
     FailureReport, NodeIndex, OutgoingRpc, RpcAnswers, RpcFailure, RpcId, RpcItems,
 };
-use leasehold_grantor::message::{EngineUsage, GrantorResponse};
+use leasehold_grantor::message::GrantorResponse;
 use leasehold_grantor::{Bearer, EngineKey, EngineSlot, Grantor};
 use leasehold_ledger::id::ClientId;
 use leasehold_ledger::time::Now;
+use leasehold_machines::EngineRequest;
 use leasehold_messages::ResponseTicket;
 use leasehold_wire::v1::checkout_answer::Answer;
 
@@ -25,9 +27,19 @@ pub(crate) struct CompletedRpc {
     pub(crate) result: Result<RpcAnswers, RpcFailure>,
 }
 
+#[derive(Default)]
+pub(super) struct OpenRpcs {
+    /// The RPCs whose engines still wait for the result.
+    pub(super) awaited: BTreeSet<(EngineIndex, RpcId)>,
+    /// The RPC of each item that a grantor has not answered yet, and the item's position in it.
+    tickets: BTreeMap<ResponseTicket, (EngineIndex, RpcId, usize)>,
+    last_ticket: ResponseTicket,
+    responses: BTreeMap<(EngineIndex, RpcId), PartialResponse>,
+}
+
 /// Collects the answers to the items of one RPC. They are sent back together.
 #[derive(Debug)]
-pub(super) struct PartialResponse {
+struct PartialResponse {
     node: NodeIndex,
     encode: EncodeAnswers,
     tickets: Vec<ResponseTicket>,
@@ -42,15 +54,15 @@ pub(crate) fn engine_address(engine: EngineIndex) -> IpAddr {
 
 impl<Timer> Testbed<Timer> {
     pub(crate) fn send_rpc(&mut self, engine: EngineIndex, rpc: OutgoingRpc) {
-        self.driver.awaited_rpcs.insert((engine, rpc.id));
+        self.rpcs.awaited.insert((engine, rpc.id));
         let timeout = RpcFailure { was_not_done: false, detail: "no answer in time".to_owned() };
         self.complete_rpc(rpc.deadline_ms, engine, rpc.id, Err(timeout));
         if let RpcItems::Renew(items) = &rpc.items {
-            *self.driver.renewals.entry((engine, rpc.node)).or_default() += items.len();
+            *self.links.renewals.entry((engine, rpc.node)).or_default() += items.len();
         }
-        let is_lost_renewal = self.driver.engine_without_renewals == Some(engine)
+        let is_lost_renewal = self.links.engine_without_renewals == Some(engine)
             && matches!(&rpc.items, RpcItems::Renew(items) if items.iter().any(|item| !item.is_last));
-        if !is_lost_renewal && !self.driver.cut_links.contains(&(engine, rpc.node)) {
+        if !is_lost_renewal && !self.links.lost_requests.contains(&(engine, rpc.node)) {
             self.enqueue(MESSAGE_MS, TestbedEvent::FromEngine(engine, rpc));
         }
     }
@@ -73,12 +85,13 @@ impl<Timer> Testbed<Timer> {
                 grantor.record_failure(now, slot, wire::decode_failure(failure));
             }
         };
-        !self.driver.cut_links.contains(&(engine, node)) && self.at_machine(node, record).is_some()
+        !self.links.lost_requests.contains(&(engine, node))
+            && self.at_machine(node, record).is_some()
     }
 
     pub(super) fn on_engine_rpc(&mut self, engine: EngineIndex, rpc: OutgoingRpc) {
         let OutgoingRpc { id, node, mut items, .. } = rpc;
-        mutate_items(self.driver.mutation, &mut items);
+        mutate_items(self.hooks.mutation, &mut items);
         let Some(grantor) = &self.machines[node].grantor else {
             // A machine that is on refuses the connection. If it is off, the RPC times out.
             if !self.machines[node].is_powered_off {
@@ -88,33 +101,37 @@ impl<Timer> Testbed<Timer> {
             }
             return;
         };
-        let (encode, count): (EncodeAnswers, _) = match &items {
-            RpcItems::Checkout(items) => (wire::encode_checkouts, items.len()),
-            RpcItems::Renew(items) => (wire::encode_renewals, items.len()),
-            RpcItems::Checkin(items) => (wire::encode_checkins, items.len()),
-            RpcItems::Health => {
-                let health =
-                    RpcAnswers::Health { is_serving: grantor.would_grant(self.now_at(node)) };
-                return self.respond(node, engine, id, health);
-            }
-            RpcItems::Report { .. } => {
-                return self.respond(node, engine, id, wire::acknowledge_report());
-            }
+        let Some(encode) = wire::encoder(&items) else {
+            let answers = wire::answer_without_items(&items, grantor, self.now_at(node));
+            return self.respond(node, engine, id, answers);
         };
+        let requests = wire::decode_items(&items, wire::decode_item);
+        let count = requests.len();
         let tickets: Vec<ResponseTicket> =
             (0..count).map(|item| self.new_ticket(engine, id, item)).collect();
         let answers = vec![None; count];
         let response =
             PartialResponse { node, encode, tickets: tickets.clone(), answers, remaining: count };
-        self.driver.partial_responses.insert((engine, id), response);
-        self.at_machine(node, |grantor, now| deliver(grantor, now, engine, &items, tickets));
+        self.rpcs.responses.insert((engine, id), response);
+        self.at_machine(node, |grantor, now| {
+            let bearer =
+                Bearer { client: ClientId::ANYONE, engine: register(grantor, now, engine) };
+            for (mut request, ticket) in requests.into_iter().zip(tickets) {
+                if let EngineRequest::Checkout(item) | EngineRequest::Replace { item, .. } =
+                    &mut request
+                {
+                    item.engine = bearer.engine;
+                }
+                request.deliver(grantor, now, bearer, ticket);
+            }
+        });
     }
 
     /// Takes the checkouts of an RPC out of the node's queue, because the engine has stopped waiting.
     pub(super) fn cancel_at_node(&mut self, engine: EngineIndex, id: RpcId) {
-        let Some(response) = self.driver.partial_responses.get(&(engine, id)) else { return };
-        let tickets = response.tickets.clone();
-        self.at_machine(response.node, |grantor, now| {
+        let Some(response) = self.rpcs.responses.get(&(engine, id)) else { return };
+        let PartialResponse { node, tickets, .. } = response;
+        self.cluster.at_machine(*node, |grantor, now| {
             grantor.remove_disconnected_waiters(now, |ticket| tickets.contains(&ticket));
         });
     }
@@ -122,33 +139,33 @@ impl<Timer> Testbed<Timer> {
     /// Stores a grantor's answer to one item. When all items have an answer, the response goes to
     /// the engine.
     pub(super) fn answer_engine(&mut self, ticket: ResponseTicket, answer: GrantorResponse) {
-        let Some((engine, id, item)) = self.driver.tickets.remove(&ticket) else { return };
-        let Some(response) = self.driver.partial_responses.get_mut(&(engine, id)) else { return };
+        let Some((engine, id, item)) = self.rpcs.tickets.remove(&ticket) else { return };
+        let Some(response) = self.rpcs.responses.get_mut(&(engine, id)) else { return };
         response.answers[item] = Some(answer);
         response.remaining -= 1;
         if response.remaining > 0 {
             return;
         }
-        let Some(response) = self.driver.partial_responses.remove(&(engine, id)) else { return };
+        let Some(response) = self.rpcs.responses.remove(&(engine, id)) else { return };
         let now = self.now_at(response.node).steady;
         let answers = (response.encode)(response.answers.into_iter().flatten().collect(), now);
         self.respond(response.node, engine, id, answers);
     }
 
     fn new_ticket(&mut self, engine: EngineIndex, id: RpcId, item: usize) -> ResponseTicket {
-        self.driver.last_ticket += 1;
-        self.driver.tickets.insert(self.driver.last_ticket, (engine, id, item));
-        self.driver.last_ticket
+        self.rpcs.last_ticket += 1;
+        self.rpcs.tickets.insert(self.rpcs.last_ticket, (engine, id, item));
+        self.rpcs.last_ticket
     }
 
     fn respond(&mut self, node: NodeIndex, engine: EngineIndex, id: RpcId, answers: RpcAnswers) {
-        if self.driver.mute_node != Some(node) {
+        if !self.links.lost_answers.contains(&(engine, node)) {
             self.complete_rpc(MESSAGE_MS, engine, id, Ok(answers));
         } else if let RpcAnswers::Checkout(items) = answers {
             let answers = items.into_iter().filter_map(|item| item.answer);
             let grants = answers.filter(|answer| matches!(answer, Answer::Granted(_)));
             let lost = (engine, self.now_ms);
-            self.driver.lost_grants.extend(grants.map(|_| lost));
+            self.links.lost_grants.extend(grants.map(|_| lost));
         }
     }
 
@@ -160,53 +177,6 @@ impl<Timer> Testbed<Timer> {
         result: Result<RpcAnswers, RpcFailure>,
     ) {
         self.enqueue(after_ms, TestbedEvent::ToEngine(engine, CompletedRpc { id, result }));
-    }
-}
-
-/// Passes the items of an RPC to a grantor, each with a ticket of its own.
-fn deliver(
-    grantor: &mut Grantor,
-    now: Now,
-    engine: EngineIndex,
-    items: &RpcItems,
-    tickets: Vec<ResponseTicket>,
-) {
-    let bearer = Bearer { client: ClientId::ANYONE, engine: register(grantor, now, engine) };
-    let no_usage = EngineUsage::default();
-    match items {
-        RpcItems::Health | RpcItems::Report { .. } => {}
-        RpcItems::Checkout(items) => {
-            for (item, ticket) in items.iter().zip(tickets) {
-                let checkout = wire::decode_item(item, bearer.engine);
-                match &item.replaced_receipt[..] {
-                    [] => grantor.handle_checkout(now, checkout, ticket),
-                    receipt => grantor.handle_replacement(now, checkout, receipt, ticket),
-                }
-            }
-        }
-        RpcItems::Renew(items) => {
-            for (item, ticket) in items.iter().zip(tickets) {
-                let receipt = &item.receipt;
-                let age_ms = item.age_ms;
-                let uncounted_ms = item.uncounted_ms;
-                if item.is_last {
-                    grantor.handle_last_renewal(now, bearer, receipt, age_ms, uncounted_ms, ticket);
-                } else {
-                    let usage = EngineUsage { uncounted_ms, ..EngineUsage::default() };
-                    grantor.handle_renew(now, bearer, receipt, age_ms, &usage, ticket);
-                }
-            }
-        }
-        RpcItems::Checkin(items) => {
-            for (item, ticket) in items.iter().zip(tickets) {
-                let receipt = &item.receipt;
-                if item.is_unbroken {
-                    grantor.handle_unbroken_checkin(now, bearer.client, receipt, &no_usage, ticket);
-                } else {
-                    grantor.handle_checkin(now, bearer.client, receipt, &no_usage, ticket);
-                }
-            }
-        }
     }
 }
 

@@ -7,11 +7,10 @@ use std::collections::BTreeMap;
 use leasehold_client::state_machine::{NodeIndex, OutgoingRpc, RpcAnswers, RpcId, RpcItems};
 use leasehold_grantor::receipt::Receipt;
 use leasehold_ledger::policy::TenantRules;
+use leasehold_machines::commands::first_receipt_key;
 use leasehold_types::entitlement::LicenseSet;
 use leasehold_wire::v1;
 
-use crate::clock::LocalClock;
-use crate::entitlements::first_receipt_key;
 use crate::mutation::Mutation;
 use crate::tenants::tampering::mutated_receipt;
 use crate::testbed::{CompletedRpc, DriverEvent, NODES, Testbed};
@@ -25,13 +24,9 @@ pub(crate) const SETTLE_MS: u64 = 4_000;
 /// How many different requests of one client the queue for licenses has room for.
 pub(crate) const QUEUE_KEYS_PER_CLIENT: u64 = 128;
 
-pub(crate) enum StageTimer {
-    Renew(RpcId),
-    EndOfWait,
-}
-
 pub(crate) struct SceneStage {
-    pub(crate) cluster: Testbed<StageTimer>,
+    /// A timer names the call whose renewal is due.
+    pub(crate) cluster: Testbed<RpcId>,
     /// By the RPC that began them.
     calls: BTreeMap<RpcId, StageCall>,
     /// The checkouts that have no answer yet.
@@ -53,10 +48,8 @@ struct StageCall {
 impl SceneStage {
     /// Node 0 is at the site `east`, and the others are at `west`.
     pub(crate) fn new(mutation: Option<Mutation>, sets: Vec<LicenseSet>) -> Self {
-        let clock = LocalClock::new(0, 0);
-        let machines = ["east", "west", "west"].map(|site| (site, clock.clone()));
-        let mut cluster = Testbed::new(clock, machines, sets);
-        cluster.driver.mutation = mutation;
+        let mut cluster = Testbed::new(&["east", "west", "west"], sets);
+        cluster.hooks.mutation = mutation;
         let mut stage = Self {
             cluster,
             calls: BTreeMap::new(),
@@ -79,7 +72,7 @@ impl SceneStage {
     /// Sends a checkout, and does not wait for the answer.
     pub(crate) fn request(&mut self, node: NodeIndex, tenant: &str, units: u64, wait_ms: u64) {
         let has_one_queue = matches!(
-            self.cluster.driver.mutation,
+            self.cluster.hooks.mutation,
             Some(Mutation::CapsShareOneQueue | Mutation::ReservationWithoutRoom)
         );
         if has_one_queue && self.unanswered() >= QUEUE_KEYS_PER_CLIENT {
@@ -155,11 +148,10 @@ impl SceneStage {
     }
 
     pub(crate) fn wait(&mut self, duration_ms: u64) {
-        self.cluster.set_timer(duration_ms, StageTimer::EndOfWait);
+        self.cluster.set_deadline(duration_ms);
         while let Some(event) = self.cluster.next_event() {
             match event {
-                DriverEvent::Timer(StageTimer::EndOfWait) => return,
-                DriverEvent::Timer(StageTimer::Renew(call)) => self.renew(call),
+                DriverEvent::Timer(call) => self.renew(call),
                 DriverEvent::RpcCompleted(_, rpc) => self.on_rpc_completed(rpc),
                 DriverEvent::Call(..) => unreachable!("a scene has no license client"),
             }
@@ -168,9 +160,7 @@ impl SceneStage {
 
     /// Compares what the engine has seen with what the script expects.
     pub(crate) fn require(&self, subject: &str, seen: u64, expected: u64) -> Result<(), String> {
-        if let Some(violation) = self.cluster.driver.violations.first() {
-            return Err(violation.clone());
-        }
+        self.cluster.verdict()?;
         if seen == expected { Ok(()) } else { Err(format!("{subject}: {seen}, not {expected}")) }
     }
 
@@ -194,7 +184,7 @@ impl SceneStage {
             return;
         }
         let node = self.cluster.machines[call.node].id;
-        let receipt = mutated_receipt(self.cluster.driver.mutation, node, &call.receipt).into();
+        let receipt = mutated_receipt(self.cluster.hooks.mutation, node, &call.receipt).into();
         let item = v1::RenewItem { receipt, age_ms, ..Default::default() };
         let rpc = self.send(call.node, 0, RpcItems::Renew(vec![item]));
         self.renewals.insert(rpc, id);
@@ -216,11 +206,11 @@ impl SceneStage {
         } else if let Some(call) = self.calls.get_mut(&id) {
             let node = call.node;
             call.node = (node + 1) % NODES;
-            if self.cluster.driver.mutation == Some(Mutation::EvictionFreesAtOnce) {
+            if self.cluster.hooks.mutation == Some(Mutation::EvictionFreesAtOnce) {
                 let receipt = call.receipt.clone();
                 self.check_in(node, receipt);
             }
-            self.cluster.set_timer(RETRY_MS, StageTimer::Renew(id));
+            self.cluster.set_timer(RETRY_MS, id);
         }
     }
 
@@ -231,6 +221,6 @@ impl SceneStage {
         }
         call.renewed_ms = self.cluster.now_ms;
         call.valid_for_ms = valid_for_ms;
-        self.cluster.set_timer(RENEW_AFTER_MS, StageTimer::Renew(id));
+        self.cluster.set_timer(RENEW_AFTER_MS, id);
     }
 }

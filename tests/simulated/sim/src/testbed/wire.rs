@@ -1,14 +1,15 @@
 //! Converts between the messages of the gRPC API and those of the grantor.
 
-use leasehold_client::state_machine::{ReportAnswer, RpcAnswers};
+use leasehold_client::state_machine::{ReportAnswer, RpcAnswers, RpcItems};
 use leasehold_grantor::message::{CheckoutItem, GrantorResponse};
-use leasehold_grantor::{EngineSlot, ReportedFailure};
+use leasehold_grantor::{EngineSlot, Grantor, ReportedFailure};
 use leasehold_ledger::id::{ClientId, RequestId};
-use leasehold_ledger::time::Moment;
+use leasehold_ledger::time::{Moment, Now};
+use leasehold_machines::EngineRequest;
 use leasehold_messages::{Denial, DenialKind, FeatureUnits};
 use leasehold_wire::v1;
 
-use crate::entitlements::parse;
+use leasehold_machines::commands::parse;
 
 pub(super) const CLIENT: ClientId = ClientId(1);
 
@@ -32,7 +33,37 @@ const REASONS: [(DenialKind, v1::Reason); 15] = [
     (DenialKind::BadRequest, v1::Reason::BadRequest),
 ];
 
-pub(super) fn decode_item(item: &v1::CheckoutItem, engine: EngineSlot) -> CheckoutItem {
+/// The items of an RPC as the grantor takes them. `checkout` decodes what a checkout asks for.
+pub(crate) fn decode_items(
+    items: &RpcItems,
+    checkout: impl Fn(&v1::CheckoutItem) -> CheckoutItem,
+) -> Vec<EngineRequest> {
+    let checkout = |sent: &v1::CheckoutItem| match &sent.replaced_receipt[..] {
+        [] => EngineRequest::Checkout(checkout(sent)),
+        receipt => EngineRequest::Replace { item: checkout(sent), receipt: receipt.to_vec() },
+    };
+    let renewal = |sent: &v1::RenewItem| {
+        let (receipt, age_ms, uncounted_ms) =
+            (sent.receipt.to_vec(), sent.age_ms, sent.uncounted_ms);
+        if sent.is_last {
+            EngineRequest::LastRenewal { receipt, age_ms, uncounted_ms }
+        } else {
+            EngineRequest::Renew { receipt, age_ms, uncounted_ms }
+        }
+    };
+    let checkin = |sent: &v1::CheckinItem| EngineRequest::Checkin {
+        receipt: sent.receipt.to_vec(),
+        is_unbroken: sent.is_unbroken,
+    };
+    match items {
+        RpcItems::Checkout(items) => items.iter().map(checkout).collect(),
+        RpcItems::Renew(items) => items.iter().map(renewal).collect(),
+        RpcItems::Checkin(items) => items.iter().map(checkin).collect(),
+        RpcItems::Health | RpcItems::Report { .. } => Vec::new(),
+    }
+}
+
+pub(crate) fn decode_item(item: &v1::CheckoutItem) -> CheckoutItem {
     CheckoutItem {
         request: decode_request_id(&item.request_id),
         client: CLIENT,
@@ -40,7 +71,7 @@ pub(super) fn decode_item(item: &v1::CheckoutItem, engine: EngineSlot) -> Checko
         wait_ms: item.wait_ms,
         engine_build: None,
         tenant: item.tenant.parse().ok(),
-        engine,
+        engine: EngineSlot::default(),
     }
 }
 
@@ -58,25 +89,37 @@ pub(super) fn decode_failure(failure: &v1::EngineFailure) -> ReportedFailure {
     }
 }
 
-pub(crate) fn encode_checkouts(answers: Vec<GrantorResponse>, now: Moment) -> RpcAnswers {
-    RpcAnswers::Checkout(answers.into_iter().map(|answer| encode_checkout(answer, now)).collect())
+/// `None`: the RPC has no items for the grantor.
+pub(crate) fn encoder(items: &RpcItems) -> Option<EncodeAnswers> {
+    let encode: EncodeAnswers = match items {
+        RpcItems::Checkout(_) => |answers, now| {
+            RpcAnswers::Checkout(
+                answers.into_iter().map(|answer| encode_checkout(answer, now)).collect(),
+            )
+        },
+        RpcItems::Renew(_) => |answers, now| {
+            RpcAnswers::Renew(
+                answers.into_iter().map(|answer| encode_renewal(answer, now)).collect(),
+            )
+        },
+        RpcItems::Checkin(_) => {
+            |answers, _| RpcAnswers::Checkin(answers.iter().map(encode_checkin).collect())
+        }
+        RpcItems::Health | RpcItems::Report { .. } => return None,
+    };
+    Some(encode)
 }
 
-pub(crate) fn encode_renewals(answers: Vec<GrantorResponse>, now: Moment) -> RpcAnswers {
-    RpcAnswers::Renew(answers.into_iter().map(|answer| encode_renewal(answer, now)).collect())
-}
-
-pub(crate) fn encode_checkins(answers: Vec<GrantorResponse>, _: Moment) -> RpcAnswers {
-    RpcAnswers::Checkin(answers.iter().map(encode_checkin).collect())
-}
-
-/// These engines report only overruns, and the simulated nodes bill none.
-pub(crate) fn acknowledge_report() -> RpcAnswers {
+/// Answers a health check or a report. These engines report only overruns, and the simulated nodes bill none.
+pub(crate) fn answer_without_items(items: &RpcItems, grantor: &Grantor, now: Now) -> RpcAnswers {
+    if matches!(items, RpcItems::Health) {
+        return RpcAnswers::Health { is_serving: grantor.would_grant(now) };
+    }
     let response = v1::ReportResponse { uncounted: Vec::new(), next_after_ms: 10_000 };
     RpcAnswers::Report(ReportAnswer::Counted(response))
 }
 
-pub(crate) fn decode_request_id(bytes: &[u8]) -> RequestId {
+fn decode_request_id(bytes: &[u8]) -> RequestId {
     RequestId(bytes.try_into().unwrap_or_default())
 }
 

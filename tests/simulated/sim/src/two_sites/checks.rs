@@ -6,8 +6,8 @@ use leasehold_grantor::AutonomyRecord;
 use leasehold_ledger::command::Command;
 use leasehold_ledger::id::{AllocationId, CheckoutId, PoolId};
 use leasehold_ledger::{Allocation, HolderStep};
+use leasehold_machines::clock::MS;
 
-use crate::clock::MS;
 use crate::event::{MachineIndex, ProcessIndex};
 use crate::tenants::free_at_node;
 use crate::world::SimWorld;

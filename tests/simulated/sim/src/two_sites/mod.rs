@@ -15,13 +15,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use leasehold_grantor::AutonomyRecord;
 use leasehold_ledger::command::{AllocationAction, Command};
 use leasehold_ledger::id::{CheckoutId, NodeId};
-use leasehold_ledger::{HolderStep, HomeSetting, Placement, SetState, UNLIMITED_AUTONOMY_MS};
+use leasehold_ledger::{HolderStep, SetState};
+use leasehold_machines::EngineRequest;
+use leasehold_machines::clock::{MS, SECOND, TrueTime};
+use leasehold_machines::commands::{parse, place_command, unlimited_at};
 
-use crate::clock::{MS, SECOND, TrueTime};
-use crate::entitlements::parse;
-use crate::event::{
-    EngineEnvelope, EngineIndex, MachineIndex, ProcessIndex, RpcId, SimEngineRequest, SimEvent,
-};
+use crate::event::{EngineEnvelope, EngineIndex, MachineIndex, ProcessIndex, RpcId, SimEvent};
 use crate::fault::{FaultTarget, MembershipFault, SimFault};
 use crate::plan::{FaultProfile, PROFILE_PERIOD};
 use crate::world::SimWorld;
@@ -38,7 +37,7 @@ pub(crate) struct TwoSiteOracle {
     /// For each node: how often it has activated the backup set, and the episodes that have adopted that.
     activations: BTreeMap<NodeId, (usize, BTreeSet<u64>)>,
     /// The newest renewal of each checkout, and its sender.
-    renewals: BTreeMap<CheckoutId, (EngineIndex, SimEngineRequest)>,
+    renewals: BTreeMap<CheckoutId, (EngineIndex, EngineRequest)>,
     /// The node whose activation the ledger has adopted last, until the backup set is on standby.
     last_activator: Option<NodeId>,
 }
@@ -102,13 +101,7 @@ impl SimWorld {
     }
 
     fn placement(&self, set: &str, home: Option<&str>) -> Command {
-        let set = parse(set);
-        let placement = Placement {
-            home: home.map(|home| HomeSetting::At(parse(home))),
-            autonomy_ms: home.map(|_| UNLIMITED_AUTONOMY_MS),
-            ..Placement::default()
-        };
-        Command::Place { after: self.raft.ledger.placement_number(&set), set, placement }
+        place_command(&self.raft.ledger, set, home.map(unlimited_at).unwrap_or_default())
     }
 
     /// After the last fault, no removed node will run again.
@@ -212,9 +205,9 @@ impl SimWorld {
         }
     }
 
-    pub(crate) fn remember_renewal(&mut self, engine: EngineIndex, request: &SimEngineRequest) {
+    pub(crate) fn remember_renewal(&mut self, engine: EngineIndex, request: &EngineRequest) {
         if self.plan.has_unlimited_sets
-            && let SimEngineRequest::Renew { receipt, .. } = request
+            && let EngineRequest::Renew { receipt, .. } = request
             && let Ok(receipt) = self.receipt_keys.open(receipt)
         {
             self.two_sites.renewals.insert(receipt.checkout, (engine, request.clone()));

@@ -1,11 +1,11 @@
 //! The same scenes with a burst set. The bill must never exceed what engines have used above the bought units, and
 //! come close to it unless a fault hides calls from all nodes.
 
-use leasehold_types::entitlement::{FeatureLine, LicenseSet, SetKind};
+use leasehold_machines::commands::{parse, production_set};
+use leasehold_types::entitlement::{LicenseSet, SetKind};
 
 use super::judge::Judge;
 use super::scenes::{self, BACKUP_SET, FEATURE, PRODUCTION_UNITS, Scene, SceneKind};
-use crate::entitlements::{parse, production_set};
 
 /// Twice what callers want in a rush.
 const BURST_UNITS: u64 = 500;
@@ -19,8 +19,10 @@ pub(super) fn license_sets() -> Vec<LicenseSet> {
     sets.iter_mut()
         .filter(|set| set.name.as_str() == BACKUP_SET)
         .for_each(|set| set.features[0].feature = parse("cpa"));
-    let line = FeatureLine { feature: parse(FEATURE), units: BURST_UNITS };
-    sets.push(LicenseSet { kind: SetKind::Burst, ..production_set("extra", vec![line]) });
+    sets.push(LicenseSet {
+        kind: SetKind::Burst,
+        ..production_set("extra", [(FEATURE, BURST_UNITS)])
+    });
     sets
 }
 

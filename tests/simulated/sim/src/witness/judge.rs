@@ -5,6 +5,7 @@ use std::ops::{Range, RangeInclusive};
 
 use leasehold_history::{UseRecord, UsedUnits};
 use leasehold_ledger::id::FeatureId;
+use leasehold_machines::commands::parse;
 use leasehold_messages::activity::{CallFailure, CallOutcome};
 
 use super::reports::ClusterReports;
@@ -12,7 +13,6 @@ use super::scenes::{
     BACKUP_UNITS, ENGINES, FEATURE, MINUTE_MS, PRODUCTION_UNITS, Scene, SceneKind,
 };
 use super::testimony::{Testimony, covers, overlaps};
-use crate::entitlements::parse;
 use crate::event_counts::EventCounts;
 use crate::testbed::engine_address;
 

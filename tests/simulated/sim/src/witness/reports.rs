@@ -54,7 +54,7 @@ impl ClusterReports {
             Some((recorded_term, recorder)) if recorded_term == term => recorder,
             Some(_) | None => HistoryRecorder::resume(self.checkpoint.clone(), now),
         };
-        let roster = ClusterRoster::from_ledger(&cluster.replica.ledger);
+        let roster = ClusterRoster::from_ledger(cluster.ledger());
         for (node, request) in recorder.requests(now, &roster) {
             let page = cluster.connected_machine(node).and_then(|machine| {
                 let process = cluster.machines[machine].process;
@@ -72,7 +72,7 @@ impl ClusterReports {
             self.mutate_coverage(&mut minute.record.callers);
             self.minutes.insert(minute.number * MINUTE_MS - run_start_ms, minute.record);
         }
-        let ledger = &cluster.replica.ledger;
+        let ledger = cluster.ledger();
         let run_ms = |unix_s| unix_s * 1_000 - run_start_ms;
         let stored = ledger.outages().map(|stored| stored.outage);
         self.outages_ms =
@@ -81,7 +81,7 @@ impl ClusterReports {
         if !outages.is_empty() && self.mutation != Some(CountingMutation::OutagesNotRecorded) {
             cluster.propose(outages.iter().copied().map(Command::RecordOutage).collect());
         }
-        let ledger = &cluster.replica.ledger;
+        let ledger = cluster.ledger();
         let burst_use = recorder.unstored_burst_use(ledger);
         if let Some(today) = ledger.today().filter(|_| !burst_use.is_empty()) {
             self.burst_units
@@ -105,7 +105,7 @@ impl ClusterReports {
             };
             // The calls of these engines fit on one page. Their ages are not judged here.
             let page = grantor.read_checkout_page(cluster.now_at(machine).steady, 0);
-            is_complete &= !cluster.replica.ledger.may_have_unlisted_calls(node.id, page.epoch);
+            is_complete &= !cluster.ledger().may_have_unlisted_calls(node.id, page.epoch);
             is_complete &= !page.has_moving_calls;
             for checkout in page.checkouts {
                 let address = match self.mutation {

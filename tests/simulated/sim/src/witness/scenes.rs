@@ -5,14 +5,14 @@
 
 use std::ops::Range;
 
-use leasehold_client::state_machine::NodeIndex;
 use leasehold_ledger::command::Command;
-use leasehold_types::entitlement::{FeatureLine, LicenseSet, SetKind};
+use leasehold_ledger::testing::fixture::backup_for;
+use leasehold_machines::commands::{parse, production_set};
+use leasehold_types::entitlement::LicenseSet;
 
-use crate::entitlements::{parse, production_set};
 use crate::event::EngineIndex;
 use crate::rng::SeededRng;
-use crate::testbed::NODES;
+use crate::testbed::{NODES, TestbedFault};
 
 pub(super) const SITES: [&str; NODES] = ["east", "west", "north"];
 pub(super) const ENGINES: usize = 2 * NODES;
@@ -23,6 +23,8 @@ pub(super) const BACKUP_SET: &str = "backup";
 pub(super) const MINUTE_MS: u64 = 60_000;
 const SCENE_MS: u64 = 4 * MINUTE_MS;
 const SCENES_PER_RUN: u64 = 3;
+/// A node that stops exits once the leader has recorded the second of its stop.
+pub(super) const EXIT_AFTER_MS: u64 = 1_200;
 
 /// Consecutive seeds begin with consecutive kinds, so this many seeds have them all.
 pub const SCENE_KINDS: u64 = SceneKind::ALL.len() as u64;
@@ -67,23 +69,7 @@ pub(super) struct Scene {
     /// Whether all units are in use during the disturbance, whatever its kind.
     is_busy: bool,
     /// The engine that the disturbance hits, or whose node it hits.
-    victim: EngineIndex,
-}
-
-#[derive(Clone, Debug)]
-pub(super) enum SceneStep {
-    SetRush(bool),
-    Order(Box<Command>),
-    SetLinkCut(EngineIndex, NodeIndex, bool),
-    LoseAnswersOf(Option<NodeIndex>),
-    LoseRenewalsOf(Option<EngineIndex>),
-    CrashEngine(EngineIndex),
-    SetIsolated(NodeIndex, bool),
-    Kill(NodeIndex),
-    Stop(NodeIndex),
-    PowerOff(NodeIndex),
-    Replace(NodeIndex),
-    Start(NodeIndex),
+    pub(super) victim: EngineIndex,
 }
 
 impl SceneKind {
@@ -148,10 +134,8 @@ pub(super) fn midnight_ms(scenes: &[Scene]) -> u64 {
 }
 
 pub(super) fn license_sets() -> Vec<LicenseSet> {
-    let set =
-        |name, units| production_set(name, vec![FeatureLine { feature: parse(FEATURE), units }]);
+    let set = |name, units| production_set(name, [(FEATURE, units)]);
     let today = parse("2026-11-25");
-    let covers = vec![parse(SITES[0])];
     vec![
         LicenseSet {
             contract_end: today,
@@ -159,34 +143,38 @@ pub(super) fn license_sets() -> Vec<LicenseSet> {
             ..set("ending", PRODUCTION_UNITS)
         },
         LicenseSet { starts: parse("2026-11-26"), ..set("renewal", PRODUCTION_UNITS) },
-        LicenseSet { kind: SetKind::Backup, covers, ..set(BACKUP_SET, BACKUP_UNITS) },
+        backup_for(SITES[0], set(BACKUP_SET, BACKUP_UNITS)),
         // Callers of a feature that the cluster has never had would count only once they are several.
         LicenseSet {
             starts: parse("2026-12-31"),
-            ..production_set(
-                "upcoming",
-                vec![FeatureLine { feature: parse("tts.unsold"), units: 1 }],
-            )
+            ..production_set("upcoming", [("tts.unsold", 1)])
         },
     ]
 }
 
 impl Scene {
-    /// What happens in the scene, and when.
-    pub(super) fn steps(&self) -> Vec<(u64, SceneStep)> {
-        use SceneStep::{Kill, PowerOff, Replace, SetIsolated, SetLinkCut, SetRush, Start, Stop};
+    pub(super) fn has_rush(&self) -> bool {
+        self.is_busy || matches!(self.kind, SceneKind::Rush | SceneKind::BackupDrill)
+    }
+
+    /// What happens to nodes and links, and when.
+    pub(super) fn faults(&self) -> Vec<(u64, TestbedFault)> {
+        use TestbedFault::{
+            Kill, LoseRenewalsOf, Order, PowerOff, Replace, SetAnswersLost, SetIsolated,
+            SetRequestsLost, Start, Stop,
+        };
         let Range { start, end } = self.disturbance_ms;
         let node = self.victim % NODES;
         let during = |begin, undo| vec![(start, begin), (end, undo)];
-        let order = |command| SceneStep::Order(Box::new(command));
-        let cut =
-            |engine, node| during(SetLinkCut(engine, node, true), SetLinkCut(engine, node, false));
+        let order = |command| Order(Box::new(command));
+        let cut = |engine, node| {
+            during(SetRequestsLost(engine, node, true), SetRequestsLost(engine, node, false))
+        };
         let isolate = |node| during(SetIsolated(node, true), SetIsolated(node, false));
-        let mute =
-            |node| during(SceneStep::LoseAnswersOf(Some(node)), SceneStep::LoseAnswersOf(None));
+        let mute = |node| during(SetAnswersLost(node, true), SetAnswersLost(node, false));
         let kill = |node| during(Kill(node), Start(node));
-        let mut steps = match self.kind {
-            SceneKind::Midnight | SceneKind::Rush => Vec::new(),
+        match self.kind {
+            SceneKind::Midnight | SceneKind::Rush | SceneKind::EngineCrash => Vec::new(),
             SceneKind::BackupDrill => during(
                 order(Command::Activate { set: parse(BACKUP_SET), for_ms: None, is_drill: false }),
                 order(Command::StandDown { set: parse(BACKUP_SET) }),
@@ -198,12 +186,9 @@ impl Scene {
             SceneKind::NodeUnreachable => [cut(node, node), cut(node + NODES, node)].concat(),
             SceneKind::AnswersLost => mute(node),
             SceneKind::EngineCutOff => (0..NODES).flat_map(|other| cut(node, other)).collect(),
-            SceneKind::RenewalsLost => {
-                during(SceneStep::LoseRenewalsOf(Some(node)), SceneStep::LoseRenewalsOf(None))
-            }
-            SceneKind::EngineCrash => vec![(start, SceneStep::CrashEngine(self.victim))],
+            SceneKind::RenewalsLost => during(LoseRenewalsOf(Some(node)), LoseRenewalsOf(None)),
             SceneKind::NodeRestart => vec![(start, Kill(node)), (start + 300, Start(node))],
-            SceneKind::NodeStop => during(Stop(node), Start(node)),
+            SceneKind::NodeStop => during(Stop(node, EXIT_AFTER_MS), Start(node)),
             SceneKind::SiteDown => during(PowerOff(node), Start(node)),
             SceneKind::TakeoverUnanswered => [kill(node), mute((node + 1) % NODES)].concat(),
             SceneKind::NodeIsolated => isolate(node),
@@ -211,10 +196,6 @@ impl Scene {
             SceneKind::QuorumLost => [kill(node), kill((node + 1) % NODES)].concat(),
             SceneKind::FullPartition => (0..NODES).flat_map(isolate).collect(),
             SceneKind::TotalOutage => (0..NODES).flat_map(kill).collect(),
-        };
-        if self.is_busy || matches!(self.kind, SceneKind::Rush | SceneKind::BackupDrill) {
-            steps.extend([(start - 10_000, SetRush(true)), (end, SetRush(false))]);
         }
-        steps
     }
 }

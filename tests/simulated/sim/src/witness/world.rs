@@ -6,15 +6,15 @@ use std::collections::BTreeMap;
 use leasehold_client::state_machine::{CheckoutKey, RpcAnswers};
 use leasehold_history::POLL_INTERVAL_MS;
 use leasehold_ledger::time::Timings;
+use leasehold_machines::clock::{LocalClock, NOON_TO_MIDNIGHT_MS, SECOND};
 use leasehold_messages::activity::{CallFailure, RETRY_WINDOW_MS};
 use leasehold_wire::v1::{self, checkout_answer};
 
 use super::CountingMutation;
 use super::judge::Judge;
 use super::reports::{ClusterReports, MAX_POLL_DELAY_MS};
-use super::scenes::{self, ENGINES, FEATURE, SITES, Scene, SceneStep};
+use super::scenes::{self, ENGINES, EXIT_AFTER_MS, FEATURE, SITES, Scene, SceneKind};
 use super::testimony::{FailedCall, LicenseUse, Testimony};
-use crate::clock::{LocalClock, NOON_TO_MIDNIGHT_MS, SECOND};
 use crate::event::EngineIndex;
 use crate::event_counts::EventCounts;
 use crate::rng::SeededRng;
@@ -37,7 +37,8 @@ pub(super) type WitnessCluster = Testbed<WitnessTimer>;
 pub(super) enum WitnessTimer {
     CallerArrives,
     CallEnds(EngineIndex, CheckoutKey),
-    Scene(SceneStep),
+    SetRush(bool),
+    CrashEngine(EngineIndex),
     Record,
     RecordOnce,
     Survey,
@@ -81,17 +82,16 @@ impl WitnessWorld {
             clock.step_wall((NOON_TO_MIDNIGHT_MS - scenes::midnight_ms(&scenes)).cast_signed());
             clock
         };
-        let machines = SITES.map(|site| {
+        let clocks = SITES.map(|_| {
             let rate_ppm = rng.below(2 * MAX_DRIFT_PPM).cast_signed() - MAX_DRIFT_PPM.cast_signed();
-            (site, new_clock(rate_ppm, rng.below(1_000_000 * SECOND)))
+            new_clock(rate_ppm, rng.below(1_000_000 * SECOND))
         });
         let has_burst_set = seed >= super::FIRST_BURST_SEED;
         let sets =
             if has_burst_set { super::burst::license_sets() } else { scenes::license_sets() };
-        let mut cluster = Testbed::new(new_clock(0, 0), machines, sets);
-        for (at_ms, step) in scenes.iter().flat_map(Scene::steps) {
-            cluster.set_timer(at_ms - cluster.now_ms, WitnessTimer::Scene(step));
-        }
+        let mut cluster = Testbed::with_clock(new_clock(0, 0), &SITES, sets);
+        cluster.machines.iter_mut().zip(clocks).for_each(|(machine, clock)| machine.clock = clock);
+        scenes.iter().for_each(|scene| schedule(&mut cluster, scene));
         for timer in [WitnessTimer::CallerArrives, WitnessTimer::Record, WitnessTimer::Survey] {
             cluster.set_timer(rng.between(3_000, 5_000), timer);
         }
@@ -121,16 +121,16 @@ impl WitnessWorld {
     /// Returns the first broken rule, and what was judged.
     pub(super) fn run(mut self) -> (Option<String>, EventCounts) {
         let end_ms = self.scenes.last().map_or(0, |scene| scene.span_ms.end) + VERDICT_DELAY_MS;
-        while let Some(event) = self.cluster.next_event()
-            && self.cluster.now_ms < end_ms
-        {
+        let left_ms = end_ms - self.cluster.now_ms;
+        self.cluster.set_deadline(left_ms);
+        while let Some(event) = self.cluster.next_event() {
             match event {
                 DriverEvent::Timer(timer) => self.on_timer(timer),
                 DriverEvent::RpcCompleted(engine, rpc) => self.note_answers(engine, &rpc),
                 DriverEvent::Call(engine, key, news) => self.on_news(engine, key, news),
             }
         }
-        self.testimony.lost_grants = std::mem::take(&mut self.cluster.driver.lost_grants);
+        self.testimony.lost_grants = std::mem::take(&mut self.cluster.links.lost_grants);
         let counts = EventCounts::default();
         let mut judge = Judge { truth: &self.testimony, reports: &self.reports, counts };
         let verdict = self.scenes.iter().try_for_each(|scene| {
@@ -140,7 +140,7 @@ impl WitnessWorld {
                 judge.judge_scene(scene)
             }
         });
-        (self.cluster.driver.violations.into_iter().next().or(verdict.err()), judge.counts)
+        (self.cluster.verdict().and(verdict).err(), judge.counts)
     }
 
     fn on_timer(&mut self, timer: WitnessTimer) {
@@ -152,7 +152,8 @@ impl WitnessWorld {
                 self.cluster.set_timer(self.rng.below(max_gap_ms), timer);
             }
             WitnessTimer::CallEnds(engine, key) => self.end_call(engine, key),
-            WitnessTimer::Scene(step) => self.perform(step),
+            WitnessTimer::SetRush(is_rush) => self.is_rush = is_rush,
+            WitnessTimer::CrashEngine(engine) => self.crash_engine(engine),
             WitnessTimer::Record => {
                 self.reports.record(&mut self.cluster, &mut self.rng);
                 self.cluster.set_timer(POLL_INTERVAL_MS, timer);
@@ -162,33 +163,6 @@ impl WitnessWorld {
                 self.reports.survey(&self.cluster);
                 self.cluster.set_timer(SURVEY_INTERVAL_MS, timer);
             }
-        }
-    }
-
-    fn perform(&mut self, step: SceneStep) {
-        let cluster = &mut self.cluster;
-        match step {
-            SceneStep::SetRush(is_rush) => self.is_rush = is_rush,
-            SceneStep::Order(command) => cluster.propose(vec![*command]),
-            SceneStep::SetLinkCut(engine, node, true) => {
-                cluster.driver.cut_links.extend([(engine, node)])
-            }
-            SceneStep::SetLinkCut(engine, node, false) => {
-                cluster.driver.cut_links.remove(&(engine, node));
-            }
-            SceneStep::LoseAnswersOf(node) => cluster.driver.mute_node = node,
-            SceneStep::LoseRenewalsOf(engine) => cluster.driver.engine_without_renewals = engine,
-            SceneStep::CrashEngine(engine) => self.crash_engine(engine),
-            SceneStep::SetIsolated(node, is_isolated) => cluster.set_isolated(node, is_isolated),
-            SceneStep::Kill(node) => cluster.kill(node),
-            SceneStep::Stop(node) => {
-                // A node exits once the leader has recorded the second of its stop.
-                cluster.stop_within(node, 1_200);
-                cluster.set_timer(1_100, WitnessTimer::RecordOnce);
-            }
-            SceneStep::PowerOff(node) => cluster.power_off(node),
-            SceneStep::Replace(node) => cluster.replace(node),
-            SceneStep::Start(node) => cluster.start(node),
         }
     }
 
@@ -220,9 +194,7 @@ impl WitnessWorld {
         let Some(state) = &mut self.engines[engine] else { return };
         state.takes_callers = false;
         if state.calls.values().any(|stage| matches!(stage, CallStage::Asking { .. })) {
-            return self
-                .cluster
-                .set_timer(100, WitnessTimer::Scene(SceneStep::CrashEngine(engine)));
+            return self.cluster.set_timer(100, WitnessTimer::CrashEngine(engine));
         }
         let expired_ms = now_ms + Timings::default().unfreeze_after_ms();
         for stage in std::mem::take(&mut state.calls).into_values() {
@@ -248,7 +220,7 @@ impl WitnessWorld {
         if is_granted || is_exhausted {
             self.testimony.served_at_ms.push(self.cluster.now_ms);
         }
-        if is_granted && self.cluster.driver.cut_links.iter().any(|(from, _)| *from == engine) {
+        if is_granted && self.cluster.links.lost_requests.iter().any(|(from, _)| *from == engine) {
             self.testimony.grants_during_cuts.push((engine, self.cluster.now_ms));
         }
     }
@@ -274,7 +246,7 @@ impl WitnessWorld {
             (_, CallNews::Licensed) => {
                 let mut issued_ms = now_ms;
                 if let CallStage::Asking { since_ms } = stage {
-                    if self.cluster.driver.mute_node.is_some() {
+                    if !self.cluster.links.lost_answers.is_empty() {
                         issued_ms = since_ms.max(now_ms - SDK_TIMEOUTS.call_ms);
                     }
                     let ends = WitnessTimer::CallEnds(engine, key);
@@ -309,7 +281,7 @@ impl WitnessWorld {
     /// If a caller without the SDK gives up just after a lost grant, that is in use until it expires.
     fn note_abandoned_grant(&mut self, engine: EngineIndex) {
         let now_ms = self.cluster.now_ms;
-        let lost = self.cluster.driver.lost_grants.iter().rfind(|(by, _)| *by == engine);
+        let lost = self.cluster.links.lost_grants.iter().rfind(|(by, _)| *by == engine);
         if let Some(&(_, lost_ms)) = lost
             && engine >= NODES
             && now_ms <= lost_ms + SDK_TIMEOUTS.call_ms
@@ -347,5 +319,20 @@ impl WitnessWorld {
 
     fn disturbed_scene(&self) -> Option<&Scene> {
         self.scenes.iter().find(|scene| scene.disturbance_ms.contains(&self.cluster.now_ms))
+    }
+}
+
+fn schedule(cluster: &mut WitnessCluster, scene: &Scene) {
+    scene.faults().into_iter().for_each(|(at_ms, fault)| cluster.plan_fault(at_ms, fault));
+    let [start, end] =
+        [scene.disturbance_ms.start, scene.disturbance_ms.end].map(|at_ms| at_ms - cluster.now_ms);
+    if scene.kind == SceneKind::EngineCrash {
+        cluster.set_timer(start, WitnessTimer::CrashEngine(scene.victim));
+    } else if scene.kind == SceneKind::NodeStop {
+        cluster.set_timer(start + EXIT_AFTER_MS - 100, WitnessTimer::RecordOnce);
+    }
+    if scene.has_rush() {
+        cluster.set_timer(start - 10_000, WitnessTimer::SetRush(true));
+        cluster.set_timer(end, WitnessTimer::SetRush(false));
     }
 }

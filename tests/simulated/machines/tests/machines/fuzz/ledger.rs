@@ -233,7 +233,7 @@ impl LedgerFuzzer {
     }
 
     fn apply_and_check(&mut self, command: &Command) {
-        let before = self.replica.ledger.clone();
+        let before = self.ledger().clone();
         self.now += 1_000;
         let outcomes = self.replica.apply(Moment(self.now), std::slice::from_ref(command));
         // The other replica's clock is far off, to show that outcomes don't depend on local time.
@@ -241,7 +241,7 @@ impl LedgerFuzzer {
             self.other_replica.apply(Moment(u64::MAX), std::slice::from_ref(command));
         assert_eq!(outcomes, other_outcomes, "{command:?}");
         assert_eq!(self.replica.ledger, self.other_replica.ledger, "{command:?}");
-        assert_eq!(self.replica.ledger.check_invariants(), Ok(()), "{command:?}");
+        assert_eq!(self.ledger().check_invariants(), Ok(()), "{command:?}");
         assert_eq!(check_transition(&before, &self.replica.ledger), Ok(()), "{command:?}");
         for node in (1..4).map(NodeId) {
             self.check_view(node);

@@ -5,11 +5,12 @@
 //! ```text
 //! install SET [home=SITE] [autonomy=60s] [covers=SITE] [from=DAY] [until=DAY] [maintained=DAY]
 //!         FEATURE=UNITS… [| SET …]   `covers` makes a backup set
-//! node NAME SITE                     admit a node and start it
+//! node NAME SITE [witness]           admit a node and start it
 //! duplicate NAME OF                  start a second process with the node id and disk of OF
 //! crash NAME      start NAME         the node knows that its old process has ended
 //! start NAME unproven                the node does not know that
 //! partition NAME  heal NAME          drop all messages from and to the node
+//! cut-off NAME…                      these nodes reach only each other, until each is healed
 //! wall NAME +60s                     set the node's wall clock forward, or back with -60s
 //! no-leader       leader             the quorum is lost; a new leader is elected
 //! stop NAME…                         a planned stop, up to the end of the process
@@ -36,14 +37,20 @@
 
 use std::str::FromStr;
 
-use leasehold_ledger::command::Command;
+use leasehold_grantor::Grantor;
+use leasehold_grantor::message::CheckoutItem;
+use leasehold_ledger::command::{Command, CommandOutcome};
 use leasehold_ledger::{
     AwayPolicy, FailoverMode, HolderStep, HomeSetting, Placement, UNLIMITED_AUTONOMY_MS,
 };
+use leasehold_machines::commands::{place_command, production_set, resume_command};
+use leasehold_machines::{MachineLink, NodeRole};
+use leasehold_messages::FeatureUnits;
+use leasehold_types::entitlement::{LicenseSet, SetKind};
 
-use super::tenants;
-use super::world::{CheckoutSpec, ScenarioWorld};
-use crate::memory_cluster::MachineLink;
+use super::world::ScenarioWorld;
+use super::{render, tenants};
+use crate::measured_cluster::checkout_item;
 
 /// Runs a scenario. Returns its text with the real output in place of the expected one.
 pub(crate) fn play(name: &str, text: &str) -> String {
@@ -62,7 +69,7 @@ pub(crate) fn play(name: &str, text: &str) -> String {
         }
         run_command(&mut world, &tokens)
             .unwrap_or_else(|reason| panic!("{name}:{}: {reason}: {line}", index + 1));
-        for output in world.take_output() {
+        for output in world.output.drain(..) {
             transcript.push_str("=> ");
             transcript.push_str(&output);
             transcript.push('\n');
@@ -73,35 +80,48 @@ pub(crate) fn play(name: &str, text: &str) -> String {
 
 pub(super) fn run_command(world: &mut ScenarioWorld, tokens: &[&str]) -> Result<(), String> {
     match *tokens {
-        ["install", ref sets @ ..] => install(world, sets)?,
-        ["node", name, site] => world.add_named_node(name, site),
-        ["duplicate", name, original] => world.add_duplicate(name, original),
+        ["node", name, site, ref role @ ..] => {
+            let role = if role == ["witness"] { NodeRole::Witness } else { NodeRole::Granting };
+            world.names.push(name.into());
+            world.cluster.add_node(Some(parse(name)?), site, role);
+        }
+        ["duplicate", name, original] => {
+            world.names.push(name.into());
+            world.cluster.add_duplicate(world.index_of(original));
+            world.start(name, false);
+        }
         ["crash", name] => world.crash(name),
         ["start", name] => world.start(name, true),
         ["start", name, "unproven"] => world.start(name, false),
-        ["partition", name] => world.set_link(name, MachineLink::Isolated),
-        ["heal", name] => world.set_link(name, MachineLink::Connected),
+        ["partition", name] => world.machine(name).link = MachineLink::Isolated,
+        ["cut-off", ref names @ ..] => {
+            names.iter().for_each(|name| world.machine(name).link = MachineLink::BehindCut)
+        }
+        ["heal", name] => world.machine(name).link = MachineLink::Connected,
         ["wall", name, by] => {
             let by_ms = parse_duration_ms(by.trim_start_matches(['+', '-']))?.cast_signed();
-            world.step_wall_clock(name, if by.starts_with('-') { -by_ms } else { by_ms });
+            world.machine(name).clock.step_wall(if by.starts_with('-') { -by_ms } else { by_ms });
         }
-        ["no-leader"] => world.end_term(),
-        ["leader"] => world.begin_term(),
+        ["no-leader"] => world.cluster.end_term(),
+        ["leader"] => world.cluster.begin_term(),
         ["stop", ref names @ ..] => world.stop(names),
-        ["timers", step] => world.driver.timer_step_ms = parse_duration_ms(step)?,
+        ["timers", step] => world.cluster.timer_step_ms = parse_duration_ms(step)?,
         ["age", time] => world.age_ledger(parse_duration_ms(time)?),
         ["keep", engines, node, time] => {
             world.keep_renewing(&expand_engine_range(engines)?, node, parse_duration_ms(time)?)
         }
-        ["drain", name] => world.drain(name),
-        ["retire", name] => world.retire(name),
-        ["day", day] => world.set_time(day, 0),
-        ["noon", day] => world.set_time(day, leasehold_ledger::HALF_DAY_MS),
+        ["drain", name] => world.at_node(name, Grantor::drain),
+        ["retire", name] => {
+            let commands = world.at_node(name, Grantor::retire);
+            assert_eq!(world.cluster.apply(&commands)[0], CommandOutcome::Done);
+        }
+        ["day", day] => world.set_time(parse(day)?, 0),
+        ["noon", day] => world.set_time(parse(day)?, leasehold_ledger::HALF_DAY_MS),
         ["wait", time] => world.run_for(parse_duration_ms(time)?),
         ["checkout", engines, node, ref rest @ ..] => {
-            let spec = parse_checkout(rest)?;
+            let item = parse_checkout(rest)?;
             for engine in expand_engine_range(engines)? {
-                world.checkout(&engine, node, &spec);
+                world.checkout(&engine, node, item.clone(), rest.contains(&"lapsed"));
             }
         }
         ["renew", engine, node, "last"] => world.renew_last(engine, node),
@@ -116,97 +136,89 @@ pub(super) fn run_command(world: &mut ScenarioWorld, tokens: &[&str]) -> Result<
                 world.checkin(&engine, node, rest.contains(&"unbroken"));
             }
         }
-        ["tenants"] => world.show_tenants(),
-        ["pools"] => world.show_pools(),
-        ["grantor", name] => world.show_grantor(name),
-        ["events"] => world.show_events(),
-        ["skip-events"] => {
-            world.show_events();
-            world.take_output();
+        ["install", ref sets @ ..] => {
+            let sets = sets.split(|token| *token == "|").map(parse_set);
+            world.cluster.install(sets.collect::<Result<_, _>>()?);
         }
-        ["activations"] => world.show_activations(),
-        _ => run_operator_command(world, tokens)?,
+        _ => match report(world, tokens) {
+            Some(lines) => world.output.extend(lines),
+            None => {
+                let command = operator_command(world, tokens)?;
+                world.apply_operator_command(command);
+            }
+        },
     }
     world.run_until_idle();
     Ok(())
 }
 
-fn run_operator_command(world: &mut ScenarioWorld, tokens: &[&str]) -> Result<(), String> {
-    match *tokens {
-        ["fence", name] => world.fence(name, false),
-        ["fence", name, "off"] => world.fence(name, true),
-        ["unfence", name] => world.unfence(name),
-        ["activate", set, ref rest @ ..] => {
-            let for_ms = find_option(rest, "for").map(parse_duration_ms).transpose()?;
-            world.apply_operator_command(Command::Activate {
-                set: parse(set)?,
-                for_ms,
-                is_drill: false,
-            });
+/// The output of a command that only prints. `None` for any other command.
+fn report(world: &mut ScenarioWorld, tokens: &[&str]) -> Option<Vec<String>> {
+    let ledger = world.cluster.ledger();
+    Some(match *tokens {
+        ["tenants"] => tenants::render(ledger),
+        ["pools"] => render::pools(ledger),
+        ["activations"] => render::activations(ledger),
+        ["grantor", name] => {
+            let status = world.machine(name).grantor.as_ref().map(Grantor::status);
+            vec![render::grantor(name, world.cluster.now().steady, status)]
         }
-        ["stand-down", set] => {
-            world.apply_operator_command(Command::StandDown { set: parse(set)? })
+        [command @ ("events" | "skip-events")] => {
+            let (shown, events) = render::events(ledger, world.events_shown);
+            world.events_shown = shown;
+            if command == "events" { events } else { Vec::new() }
         }
-        ["drain-site", site, ref rest @ ..] => {
-            let for_ms = find_option(rest, "for").map(parse_duration_ms).transpose()?;
-            world.apply_operator_command(Command::DrainSite { site: parse(site)?, for_ms });
-        }
-        ["place", set, ref rest @ ..] => world.place(&parse(set)?, parse_placement(rest)?),
-        ["resume-site", site] => world.resume_site(&parse(site)?),
-        ["policy", ref rest @ ..] => {
-            world.apply_operator_command(tenants::set_policy(world.ledger(), rest)?)
-        }
-        ["evict", ref rest @ ..] => {
-            world.apply_operator_command(tenants::evict(world.ledger(), rest)?)
-        }
-        ["remove", name] => {
-            world.apply_operator_command(Command::Remove { node: world.machine(name).id })
-        }
-        ["gone", name] => {
-            let node = world.machine(name).id;
-            world.apply_operator_command(Command::Holder { node, step: HolderStep::DeclareGone });
-        }
-        _ => return Err("not a command".into()),
-    }
-    Ok(())
+        _ => return None,
+    })
 }
 
-fn install(world: &mut ScenarioWorld, tokens: &[&str]) -> Result<(), String> {
-    let mut sets = Vec::new();
-    for set in tokens.split(|token| *token == "|") {
-        let [name, rest @ ..] = set else { return Err("a set needs a name".into()) };
-        let is_option = |name: &str| {
-            ["home", "autonomy", "covers", "from", "until", "maintained"].contains(&name)
-        };
-        let features = rest
-            .iter()
-            .filter_map(|token| token.split_once('='))
-            .filter(|(name, _)| !is_option(name))
-            .map(|(feature, units)| Ok((feature, parse_number(units)?)))
-            .collect::<Result<Vec<_>, String>>()?;
-        let mut license_set = super::world::license_set(name, &features);
-        if let Some(home) = find_option(rest, "home") {
-            license_set.home = Some(home.parse().map_err(|error| error_text(&error))?);
+fn operator_command(world: &ScenarioWorld, tokens: &[&str]) -> Result<Command, String> {
+    let ledger = world.cluster.ledger();
+    let node = |name| world.cluster.machines[world.index_of(name)].id;
+    let for_ms = find_option(tokens, "for").map(parse_duration_ms).transpose()?;
+    Ok(match *tokens {
+        ["fence", name, ref rest @ ..] => {
+            let epoch = ledger.view(node(name)).newest_epoch;
+            Command::Fence { node: node(name), epoch, powered_off: rest == ["off"] }
         }
-        let autonomy_ms = find_option(rest, "autonomy").map(parse_duration_ms).transpose()?;
-        license_set.autonomy_s = autonomy_ms.map(|ms| ms / 1_000);
-        if let Some(site) = find_option(rest, "covers") {
-            license_set.kind = leasehold_types::entitlement::SetKind::Backup;
-            license_set.covers = vec![site.parse().map_err(|error| error_text(&error))?];
-        }
-        if let Some(day) = find_option(rest, "from") {
-            license_set.starts = parse(day)?;
-        }
-        if let Some(day) = find_option(rest, "until") {
-            license_set.contract_end = day.parse().map_err(|error| error_text(&error))?;
-        }
-        if let Some(day) = find_option(rest, "maintained") {
-            license_set.maintenance_until = day.parse().map_err(|error| error_text(&error))?;
-        }
-        sets.push(license_set);
-    }
-    world.install(sets);
-    Ok(())
+        ["unfence", name] => Command::Unfence { node: node(name) },
+        ["activate", set, ..] => Command::Activate { set: parse(set)?, for_ms, is_drill: false },
+        ["stand-down", set] => Command::StandDown { set: parse(set)? },
+        ["drain-site", site, ..] => Command::DrainSite { site: parse(site)?, for_ms },
+        ["resume-site", site] => resume_command(ledger, &parse(site)?).ok_or("not drained")?,
+        ["place", set, ref rest @ ..] => place_command(ledger, set, parse_placement(rest)?),
+        ["policy", ref rest @ ..] => tenants::set_policy(ledger, rest)?,
+        ["evict", ref rest @ ..] => tenants::evict(ledger, rest)?,
+        ["remove", name] => Command::Remove { node: node(name) },
+        ["gone", name] => Command::Holder { node: node(name), step: HolderStep::DeclareGone },
+        _ => return Err("not a command".into()),
+    })
+}
+
+/// By default, a contract ends long after every scenario.
+fn parse_set(tokens: &[&str]) -> Result<LicenseSet, String> {
+    let [name, rest @ ..] = tokens else { return Err("a set needs a name".into()) };
+    let options = ["home", "autonomy", "covers", "from", "until", "maintained"];
+    let day = |option, default| parse(find_option(rest, option).unwrap_or(default));
+    let autonomy_ms = find_option(rest, "autonomy").map(parse_duration_ms).transpose()?;
+    let covers = find_option(rest, "covers").map(parse).transpose()?;
+    Ok(LicenseSet {
+        kind: if covers.is_some() { SetKind::Backup } else { SetKind::Production },
+        covers: Vec::from_iter(covers),
+        home: find_option(rest, "home").map(parse).transpose()?,
+        autonomy_s: autonomy_ms.map(|ms| ms / 1_000),
+        starts: day("from", "2026-01-01")?,
+        contract_end: day("until", "2099-12-31")?,
+        maintenance_until: day("maintained", "2099-12-31")?,
+        ..production_set(name, parse_features(rest, &options)?)
+    })
+}
+
+/// The tokens `FEATURE=UNITS`, which are all with a `=` except `options`.
+fn parse_features<'a>(tokens: &[&'a str], options: &[&str]) -> Result<Vec<(&'a str, u64)>, String> {
+    let pairs = tokens.iter().filter_map(|token| token.split_once('='));
+    let features = pairs.filter(|(name, _)| !options.contains(name));
+    features.map(|(feature, units)| Ok((feature, parse_number(units)?))).collect()
 }
 
 fn parse_placement(tokens: &[&str]) -> Result<Placement, String> {
@@ -225,23 +237,17 @@ fn parse_placement(tokens: &[&str]) -> Result<Placement, String> {
     Ok(Placement { home, away, autonomy_ms, activation, ..Placement::default() })
 }
 
-fn parse_checkout(tokens: &[&str]) -> Result<CheckoutSpec, String> {
-    let is_option = |name: &str| ["wait", "id", "build", "tenant"].contains(&name);
-    let lines = tokens
-        .iter()
-        .filter_map(|token| token.split_once('='))
-        .filter(|(name, _)| !is_option(name))
-        .map(|(feature, units)| Ok((feature.to_owned(), parse_number(units)?)))
-        .collect::<Result<Vec<_>, String>>()?;
-    Ok(CheckoutSpec {
-        lines,
-        is_replacement: tokens.contains(&"lapsed"),
-        wait_ms: find_option(tokens, "wait").map(parse_duration_ms).transpose()?.unwrap_or(0),
+fn parse_checkout(tokens: &[&str]) -> Result<CheckoutItem, String> {
+    let features = parse_features(tokens, &["wait", "id", "build", "tenant"])?.into_iter();
+    let lines =
+        features.map(|(feature, units)| Ok(FeatureUnits { feature: parse(feature)?, units }));
+    let request = parse_number(find_option(tokens, "id").unwrap_or("0"))?;
+    let wait_ms = parse_duration_ms(find_option(tokens, "wait").unwrap_or("0s"))?;
+    Ok(CheckoutItem {
+        lines: lines.collect::<Result<_, String>>()?,
         tenant: find_option(tokens, "tenant").map(parse).transpose()?,
-        request: find_option(tokens, "id").map(parse_number).transpose()?,
-        build: find_option(tokens, "build")
-            .map(|day| day.parse().map_err(|error| error_text(&error)))
-            .transpose()?,
+        engine_build: find_option(tokens, "build").map(parse).transpose()?,
+        ..checkout_item(request, &[], wait_ms)
     })
 }
 
@@ -281,9 +287,5 @@ fn parse_number(text: &str) -> Result<u64, String> {
 }
 
 pub(super) fn parse<T: FromStr<Err: ToString>>(text: &str) -> Result<T, String> {
-    text.parse().map_err(|error| error_text(&error))
-}
-
-fn error_text(error: &impl ToString) -> String {
-    error.to_string()
+    text.parse().map_err(|error: T::Err| error.to_string())
 }

@@ -5,11 +5,11 @@ use leasehold_ledger::command::Command;
 use leasehold_ledger::time::Timings;
 use leasehold_ledger::usage::UsageCounter;
 use leasehold_ledger::usage::journal::Journal;
+use leasehold_machines::commands::parse;
 use leasehold_types::entitlement::SetKind;
 
 use super::script::run_command;
 use super::world::ScenarioWorld;
-use crate::memory_cluster::commands::parse;
 
 const HOURS: u64 = 7 * 24;
 const HOUR_MS: u64 = 3_600_000;
@@ -52,7 +52,7 @@ fn a_week_without_a_leader_loses_no_call_and_is_billed_exactly_as_one_activation
         world.apply_operator_command(Command::AggregateUsage { node: journal.node(), segment });
     }
 
-    let ledger = world.ledger();
+    let ledger = world.cluster.ledger();
     let billed = ledger.usage().totals.counted.get(&parse("cpa"), SetKind::Backup);
     assert_eq!(billed.get(UsageCounter::Checkouts), 1 + 2 * HOURS);
     assert_eq!(billed.get(UsageCounter::UnitMilliseconds), 3 * HOURS * HOUR_MS);
@@ -67,7 +67,7 @@ fn a_week_without_a_leader_loses_no_call_and_is_billed_exactly_as_one_activation
 fn play(world: &mut ScenarioWorld, commands: &str) {
     for command in commands.split(';') {
         run_command(world, &command.split_whitespace().collect::<Vec<_>>()).unwrap();
-        for line in world.take_output() {
+        for line in world.output.drain(..) {
             assert!(line.contains(", valid ") || line.ends_with("accepted"), "{command}: {line}");
         }
     }
@@ -75,5 +75,5 @@ fn play(world: &mut ScenarioWorld, commands: &str) {
 
 fn collect_usage(world: &mut ScenarioWorld, journal: &mut Journal) {
     let usage = world.at_node("west1", |grantor, _| grantor.take_usage());
-    journal.add_usage(world.ledger().usage().totals.series, None, &usage);
+    journal.add_usage(world.cluster.ledger().usage().totals.series, None, &usage);
 }

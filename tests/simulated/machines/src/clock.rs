@@ -4,21 +4,22 @@
 
 use leasehold_ledger::time::{Moment, Now};
 
-use crate::memory_cluster::WALL_START_MS;
+/// Noon of 2026-11-25 in Unix milliseconds: far from a change of the calendar day.
+pub const WALL_START_MS: i64 = 1_795_608_000_000;
 
 /// True time in microseconds since the run began.
-pub(crate) type TrueTime = u64;
+pub type TrueTime = u64;
 
-pub(crate) const MS: TrueTime = 1_000;
-pub(crate) const SECOND: TrueTime = 1_000 * MS;
+pub const MS: TrueTime = 1_000;
+pub const SECOND: TrueTime = 1_000 * MS;
 
 /// The time from the start of a run to the next calendar day.
-pub(crate) const NOON_TO_MIDNIGHT_MS: u64 = 12 * 3_600_000;
+pub const NOON_TO_MIDNIGHT_MS: u64 = 12 * 3_600_000;
 const PPM: i64 = 1_000_000;
 
 /// A steady clock whose rate has a fixed error, and the wall clock of the same machine.
-#[derive(Clone, Debug)]
-pub(crate) struct LocalClock {
+#[derive(Clone, Debug, Default)]
+pub struct LocalClock {
     /// The error of the steady clock's rate, in parts per million.
     rate_ppm: i64,
     /// The steady clock shows `base_steady` until the true time `base_true`, and runs from then on.
@@ -29,29 +30,33 @@ pub(crate) struct LocalClock {
 
 impl LocalClock {
     /// If `rate_ppm` is above zero, the clock is fast. `offset` is what it shows at the start.
-    pub(crate) fn new(rate_ppm: i64, offset: TrueTime) -> Self {
+    pub fn new(rate_ppm: i64, offset: TrueTime) -> Self {
         Self { rate_ppm, base_true: 0, base_steady: offset, wall_offset_ms: 0 }
     }
 
     /// What the steady clock shows at the true time `at`, in microseconds.
+    #[inline]
     fn steady(&self, at: TrueTime) -> TrueTime {
         let true_elapsed = i128::from(at.saturating_sub(self.base_true));
         let local_elapsed = true_elapsed * i128::from(PPM + self.rate_ppm) / i128::from(PPM);
         self.base_steady + TrueTime::try_from(local_elapsed).unwrap_or(0)
     }
 
-    pub(crate) fn moment(&self, at: TrueTime) -> Moment {
+    #[inline]
+    pub fn moment(&self, at: TrueTime) -> Moment {
         Moment(self.steady(at) / MS)
     }
 
-    pub(crate) fn now(&self, at: TrueTime) -> Now {
+    #[inline]
+    pub fn now(&self, at: TrueTime) -> Now {
         let since_start = i64::try_from(at / MS).unwrap_or(i64::MAX);
         let wall_ms = WALL_START_MS + self.wall_offset_ms + since_start;
         Now { steady: self.moment(at), wall_ms }
     }
 
     /// The first true time at which this clock shows `moment`, but not before `at`.
-    pub(crate) fn true_time_of(&self, moment: Moment, at: TrueTime) -> TrueTime {
+    #[inline]
+    pub fn true_time_of(&self, moment: Moment, at: TrueTime) -> TrueTime {
         let target = moment.0.saturating_mul(MS);
         let local_elapsed = i128::from(target.saturating_sub(self.base_steady));
         let rate = i128::from(PPM + self.rate_ppm);
@@ -68,44 +73,17 @@ impl LocalClock {
     }
 
     /// Stops the steady clock at `at` for `duration`. The wall clock keeps running.
-    pub(crate) fn freeze(&mut self, at: TrueTime, duration: TrueTime) {
+    pub fn freeze(&mut self, at: TrueTime, duration: TrueTime) {
         self.base_steady = self.steady(at);
         self.base_true = at + duration;
     }
 
     /// Ends a freeze early: if the steady clock is stopped, it continues at `at`.
-    pub(crate) fn unfreeze(&mut self, at: TrueTime) {
+    pub fn unfreeze(&mut self, at: TrueTime) {
         self.base_true = self.base_true.min(at);
     }
 
-    pub(crate) fn step_wall(&mut self, by_ms: i64) {
+    pub fn step_wall(&mut self, by_ms: i64) {
         self.wall_offset_ms += by_ms;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn true_time_of_returns_the_first_time_at_which_the_clock_shows_a_moment() {
-        for rate_ppm in [-100_000, -9_999, 0, 7, 10_000, 100_000] {
-            let clock = LocalClock::new(rate_ppm, 12_345_678);
-            for ms in [12_346, 12_400, 99_999, 1_234_567] {
-                let true_time = clock.true_time_of(Moment(ms), 0);
-                assert!(clock.moment(true_time) >= Moment(ms), "{rate_ppm} ppm, {ms} ms");
-                assert!(clock.moment(true_time - 1) < Moment(ms), "{rate_ppm} ppm, {ms} ms");
-            }
-        }
-    }
-
-    #[test]
-    fn a_frozen_clock_stands_still_while_the_wall_clock_runs_on() {
-        let mut clock = LocalClock::new(0, 0);
-        clock.freeze(5 * SECOND, 10 * SECOND);
-        let now = clock.now(15 * SECOND);
-        assert_eq!(now.steady, Moment(5_000));
-        assert_eq!(now.wall_ms, WALL_START_MS + 15_000);
-        assert_eq!(clock.moment(16 * SECOND), Moment(6_000));
     }
 }

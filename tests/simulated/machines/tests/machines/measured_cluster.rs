@@ -1,36 +1,38 @@
-//! A test fixture for `scale`, `queues` and `many_tenants`: a [`MemoryCluster`] whose time passes in
-//! ticks, and that measures the CPU time of each part.
+//! A test fixture for `costs`, `scale`, `queues` and `many_tenants`: a [`MemoryCluster`] whose time
+//! passes in ticks, and that measures the CPU time of each part.
 
 use std::collections::BTreeMap;
+use std::ops::{Deref, DerefMut, Range};
 use std::time::Duration;
 
 use leasehold_grantor::message::{CheckoutItem, EngineUsage, GrantorResponse};
 use leasehold_grantor::{EngineSlot, Grantor};
 use leasehold_ledger::Ledger;
-use leasehold_ledger::command::{AllocationAction, Command, CommandOutcome};
-use leasehold_ledger::id::{ClientId, NodeId, PoolId, RequestId};
-use leasehold_ledger::time::Now;
+use leasehold_ledger::command::{AllocationAction, Command};
+use leasehold_ledger::id::{ClientId, FeatureId, NodeId, PoolId, RequestId};
+use leasehold_ledger::time::{Now, Timings};
+use leasehold_machines::commands::{parse, production_sets};
+use leasehold_machines::{
+    ClusterDelays, ClusterHooks, ClusterSetup, EngineRequest, MemoryCluster, NodeRole, tick_if_due,
+};
 use leasehold_messages::{FeatureUnits, PeerRequest, ResponseTicket};
-use leasehold_types::entitlement::{FeatureLine, LicenseSet};
+use leasehold_types::entitlement::LicenseSet;
 use rustix::time::{ClockId, clock_gettime};
-
-use crate::memory_cluster::commands::{node_name, production_set};
-use crate::memory_cluster::{ClusterDelays, ClusterDriver, MemoryCluster, tick_if_due};
 
 const TICK_MS: u64 = 50;
 /// How many renewals an engine sends in one request.
 pub(crate) const RENEWAL_BATCH_SIZE: usize = 512;
 
 /// By default, messages between these nodes arrive at once, and commits take no time.
-pub(crate) type MeasuredCluster = MemoryCluster<CostMeter>;
+pub(crate) struct MeasuredCluster {
+    cluster: MemoryCluster<CostMeter>,
+    last_ticket: ResponseTicket,
+    /// Responses to engines that no test has taken yet.
+    pub(crate) responses: BTreeMap<ResponseTicket, GrantorResponse>,
+}
 
 #[derive(Default)]
 pub(crate) struct CostMeter {
-    features: usize,
-    units: u64,
-    last_ticket: ResponseTicket,
-    /// Responses to engines that no test has taken yet.
-    pub(crate) answers: BTreeMap<ResponseTicket, GrantorResponse>,
     /// CPU time of each node's grantor, and of ledger and allocator together.
     pub(crate) grantor_cost: BTreeMap<NodeId, Duration>,
     pub(crate) ledger_cost: Duration,
@@ -39,16 +41,26 @@ pub(crate) struct CostMeter {
     /// How often a node was asked to hand over a checkout, and the ledger to reclaim one.
     pub(crate) hand_overs: usize,
     pub(crate) reclaims: usize,
+    pub(crate) recalls: usize,
     /// Units that nodes have returned since a test last read this.
     pub(crate) returned_units: Vec<(PoolId, u64)>,
+    /// The number of commands in each log entry that preallocates units.
+    pub(crate) preallocations: Vec<usize>,
 }
 
-pub(crate) fn thread_cpu_time() -> Duration {
+fn thread_cpu_time() -> Duration {
     let now = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap())
 }
 
-impl ClusterDriver for CostMeter {
+/// The CPU time that `work` takes.
+pub(crate) fn cpu_time_of(work: impl FnOnce()) -> Duration {
+    let started_at = thread_cpu_time();
+    work();
+    thread_cpu_time() - started_at
+}
+
+impl ClusterHooks for CostMeter {
     fn run_grantor<R>(
         &mut self,
         node: NodeId,
@@ -64,9 +76,17 @@ impl ClusterDriver for CostMeter {
     }
 
     fn run_leader(&mut self, work: impl FnOnce()) {
-        let started_at = thread_cpu_time();
-        work();
-        self.ledger_cost += thread_cpu_time() - started_at;
+        self.ledger_cost += cpu_time_of(work);
+    }
+
+    fn on_recall(&mut self) {
+        self.recalls += 1;
+    }
+
+    fn on_entry(&mut self, _: &Ledger, commands: &mut [Command]) {
+        if commands.iter().any(|command| matches!(command, Command::Allocate { .. })) {
+            self.preallocations.push(commands.len());
+        }
     }
 
     fn on_request(&mut self, _: u64, ledger: &Ledger, request: &mut PeerRequest, _: bool) {
@@ -83,25 +103,46 @@ impl ClusterDriver for CostMeter {
     }
 }
 
+impl Deref for MeasuredCluster {
+    type Target = MemoryCluster<CostMeter>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.cluster
+    }
+}
+
+impl DerefMut for MeasuredCluster {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.cluster
+    }
+}
+
 impl MeasuredCluster {
     /// Makes a cluster with the nodes 1 to `nodes`. It has `units` units of each feature.
     pub(crate) fn new(nodes: u64, features: usize, units: u64) -> Self {
-        Self::with_autonomy(nodes, features, units, None)
+        Self::with_sets(nodes, Timings::default(), floating_sets("set", 0..features, units))
     }
 
-    /// With an autonomy, the sets have their home at the site of the nodes.
-    pub(crate) fn with_autonomy(
-        nodes: u64,
-        features: usize,
-        units: u64,
-        autonomy_s: Option<u64>,
-    ) -> Self {
-        // Tests use small numbers for tickets of their own.
-        let meter = CostMeter { features, units, last_ticket: 1 << 40, ..CostMeter::default() };
-        let mut cluster = Self::bootstrap(meter, 1_000, delays(0));
-        (1..=nodes).for_each(|node| cluster.add_node(node_name(NodeId(node)), "east"));
-        cluster.install_sets("set", autonomy_s);
+    /// All nodes are at the site `east`, and have their leases.
+    pub(crate) fn with_sets(nodes: u64, timings: Timings, sets: Vec<LicenseSet>) -> Self {
+        let mut cluster = Self::start((0..nodes).map(|_| "east".to_owned()), timings, sets);
         cluster.advance(1_000);
+        cluster
+    }
+
+    /// Starts a node for each of these sites. No time has passed yet.
+    pub(crate) fn start(
+        sites: impl Iterator<Item = String>,
+        timings: Timings,
+        sets: Vec<LicenseSet>,
+    ) -> Self {
+        let setup = ClusterSetup { start_ms: 1_000, timings, ..ClusterSetup::default() };
+        let mut cluster = MemoryCluster::bootstrap(CostMeter::default(), setup);
+        sites.for_each(|site| cluster.add_node(None, &site, NodeRole::Granting));
+        cluster.install(sets);
+        // Tests use small numbers for tickets of their own.
+        let mut cluster = Self { cluster, last_ticket: 1 << 40, responses: BTreeMap::new() };
+        cluster.run_until_idle();
         cluster
     }
 
@@ -121,49 +162,42 @@ impl MeasuredCluster {
         self.run_until_idle();
     }
 
-    /// Installs an entitlement with other names for the same sets. The old pools are left without
+    /// Installs the same sets under names with another prefix. The old pools are left without
     /// entitled units, although their units are still in use.
-    pub(crate) fn rename_sets(&mut self) {
-        self.install_sets("other", None);
-    }
-
-    pub(crate) fn restore_set_names(&mut self) {
-        self.install_sets("set", None);
-    }
-
-    /// Installs all features, in sets of at most 250.
-    fn install_sets(&mut self, prefix: &str, autonomy_s: Option<u64>) {
-        let line = |feature| FeatureLine { feature: feature_id(feature), units: self.driver.units };
-        let lines: Vec<FeatureLine> = (0..self.driver.features).map(line).collect();
-        let sets = lines.chunks(250).enumerate().map(|(number, lines)| LicenseSet {
-            home: autonomy_s.map(|_| "east".parse().unwrap()),
-            autonomy_s,
-            ..production_set(&format!("{prefix}-{number}"), lines.to_vec())
+    pub(crate) fn rename_sets(&mut self, prefix: &str) {
+        let sets = self.ledger().entitled_sets().iter().zip(0..).map(|(set, number)| LicenseSet {
+            name: parse(&format!("{prefix}-{number}")),
+            ..set.clone()
         });
-        self.install(sets.collect());
+        let sets = sets.collect();
+        self.install(sets);
         self.run_until_idle();
     }
 
-    /// Applies an operator's command, and gives all grantors the new catalog.
-    pub(crate) fn change_catalog(&mut self, command: Command) -> CommandOutcome {
-        let outcome = self.apply(&[command]).remove(0);
-        self.run_until_idle();
-        outcome
+    pub(crate) fn with_grantor<R>(
+        &mut self,
+        node: u64,
+        work: impl FnOnce(&mut Grantor, Now) -> R,
+    ) -> R {
+        let machine = self.connected_machine(NodeId(node)).unwrap();
+        self.at_machine(machine, work).unwrap()
     }
 
-    pub(crate) fn with_grantor(&mut self, node: NodeId, work: impl FnOnce(&mut Grantor, Now)) {
-        self.at_machine(self.connected_machine(node).unwrap(), work);
+    pub(crate) fn send(&mut self, node: u64, request: EngineRequest, ticket: ResponseTicket) {
+        self.with_grantor(node, |grantor, now| {
+            request.deliver(grantor, now, ClientId::ANYONE, ticket)
+        });
     }
 
     /// Performs all effects, until no machine has another one.
-    fn run_until_idle(&mut self) {
+    pub(crate) fn run_until_idle(&mut self) {
         self.perform_effects();
         while self.handle_due_event() {
             while self.handle_due_event() {}
             self.perform_effects();
         }
-        let answers = self.answers.drain(..).map(|(_, ticket, answer)| (ticket, answer));
-        self.driver.answers.extend(answers);
+        let answers = self.cluster.answers.drain(..).map(|(_, ticket, answer)| (ticket, answer));
+        self.responses.extend(answers);
     }
 
     /// Checks out `count` times at `node`: one unit of each of these features. Returns the
@@ -177,17 +211,24 @@ impl MeasuredCluster {
         let mut receipts = Vec::with_capacity(count);
         while receipts.len() < count {
             let batch = RENEWAL_BATCH_SIZE.min(count - receipts.len());
-            let tickets: Vec<ResponseTicket> =
-                (0..batch).map(|_| self.request_checkout(node, features)).collect();
+            let tickets = self.new_tickets(batch);
+            let items: Vec<_> =
+                tickets.clone().map(|ticket| checkout_item(ticket, features, 5_000)).collect();
+            self.with_grantor(node, |grantor, now| {
+                for (ticket, item) in tickets.clone().zip(items) {
+                    grantor.handle_checkout(now, item, ticket);
+                    tick_if_due(grantor, now);
+                }
+            });
             for _ in 0..20 {
                 self.run_until_idle();
-                if tickets.iter().all(|ticket| self.driver.answers.contains_key(ticket)) {
+                if tickets.clone().all(|ticket| self.responses.contains_key(&ticket)) {
                     break;
                 }
                 self.advance(TICK_MS);
             }
             for ticket in tickets {
-                match self.driver.answers.remove(&ticket) {
+                match self.responses.remove(&ticket) {
                     Some(GrantorResponse::Granted { receipt, .. }) => receipts.push(receipt),
                     other => panic!("{other:?}"),
                 }
@@ -196,47 +237,29 @@ impl MeasuredCluster {
         receipts
     }
 
-    fn request_checkout(&mut self, node: u64, features: &[usize]) -> ResponseTicket {
-        self.driver.last_ticket += 1;
-        let ticket = self.driver.last_ticket;
-        let line = |feature: &usize| FeatureUnits { feature: feature_id(*feature), units: 1 };
-        let item = CheckoutItem {
-            request: RequestId(u128::from(ticket).to_be_bytes()),
-            client: ClientId(1),
-            lines: features.iter().map(line).collect(),
-            wait_ms: 5_000,
-            engine_build: None,
-            tenant: None,
-            engine: EngineSlot::default(),
-        };
-        self.with_grantor(NodeId(node), |grantor, now| grantor.handle_checkout(now, item, ticket));
-        ticket
+    pub(crate) fn new_tickets(&mut self, count: usize) -> Range<ResponseTicket> {
+        let first = self.last_ticket + 1;
+        self.last_ticket += count as u64;
+        first..self.last_ticket + 1
     }
 
     /// Renews the receipts at `node`, and returns how many of them were renewed.
     pub(crate) fn renew(&mut self, node: u64, receipts: &[Vec<u8>]) -> usize {
         let mut renewed = 0;
         for batch in receipts.chunks(RENEWAL_BATCH_SIZE) {
-            let first = self.driver.last_ticket + 1;
-            self.driver.last_ticket += batch.len() as u64;
+            let tickets = self.new_tickets(batch.len());
             // One measurement for the batch: on some machines, reading the clock takes longer than
             // a renewal.
-            self.with_grantor(NodeId(node), |grantor, now| {
-                for (ticket, receipt) in (first..).zip(batch) {
-                    grantor.handle_renew(
-                        now,
-                        ClientId::ANYONE,
-                        receipt,
-                        1,
-                        &EngineUsage::default(),
-                        ticket,
-                    );
+            self.with_grantor(node, |grantor, now| {
+                let usage = EngineUsage::default();
+                for (ticket, receipt) in tickets.clone().zip(batch) {
+                    grantor.handle_renew(now, ClientId::ANYONE, receipt, 1, &usage, ticket);
                     tick_if_due(grantor, now);
                 }
             });
             self.run_until_idle();
-            for ticket in (first..).take(batch.len()) {
-                let answer = self.driver.answers.remove(&ticket);
+            for ticket in tickets {
+                let answer = self.responses.remove(&ticket);
                 renewed += usize::from(matches!(answer, Some(GrantorResponse::Renewed { .. })));
             }
         }
@@ -263,22 +286,11 @@ impl MeasuredCluster {
                     if let RenewalStage::SendAt(at) = call.stage
                         && at <= self.now_ms
                     {
-                        self.driver.last_ticket += 1;
-                        let ticket = self.driver.last_ticket;
-                        let receipt = &receipts[call.index];
-                        let node = NodeId(nodes[call.attempts % nodes.len()]);
+                        let ticket = self.new_tickets(1).start;
+                        let node = nodes[call.attempts % nodes.len()];
                         call.attempts += 1;
                         call.stage = RenewalStage::InFlight(ticket);
-                        self.with_grantor(node, |grantor, now| {
-                            grantor.handle_renew(
-                                now,
-                                ClientId::ANYONE,
-                                receipt,
-                                10_000,
-                                &EngineUsage::default(),
-                                ticket,
-                            );
-                        });
+                        self.send(node, renewal(&receipts[call.index], 10_000), ticket);
                     }
                 }
                 self.run_until_idle();
@@ -293,7 +305,7 @@ impl MeasuredCluster {
     /// waits for the `retry_after_ms` of the last denial.
     fn poll_renewal(&mut self, call: &mut MovingCall, nodes: usize) -> bool {
         let RenewalStage::InFlight(ticket) = call.stage else { return false };
-        match self.driver.answers.remove(&ticket) {
+        match self.responses.remove(&ticket) {
             Some(GrantorResponse::Renewed { .. }) => return true,
             Some(GrantorResponse::Denied(denial)) => {
                 assert!(denial.retry_after_ms > 0, "a node denied a running call permanently");
@@ -309,19 +321,21 @@ impl MeasuredCluster {
 
     /// Starts all measurements again from 0.
     pub(crate) fn reset_measurements(&mut self) {
-        self.driver.grantor_cost.clear();
-        self.driver.ledger_cost = Duration::ZERO;
-        self.driver.hand_overs = 0;
-        self.driver.reclaims = 0;
+        self.hooks.grantor_cost.clear();
+        self.hooks.ledger_cost = Duration::ZERO;
+        self.hooks.hand_overs = 0;
+        self.hooks.reclaims = 0;
     }
 
     pub(crate) fn cost(&self) -> Duration {
-        self.driver.grantor_cost.values().sum::<Duration>() + self.driver.ledger_cost
+        self.hooks.grantor_cost.values().sum::<Duration>() + self.hooks.ledger_cost
     }
 
-    pub(crate) fn epoch(&self, node: u64) -> u64 {
-        let machine = &self.machines[self.connected_machine(NodeId(node)).unwrap()];
-        machine.grantor.as_ref().unwrap().status().epoch.unwrap().0
+    /// The CPU time of one node's grantor during `work`.
+    pub(crate) fn cost_at(&mut self, node: u64, work: impl FnOnce(&mut Self)) -> Duration {
+        self.reset_measurements();
+        work(self);
+        self.hooks.grantor_cost.get(&NodeId(node)).copied().unwrap_or_default()
     }
 }
 
@@ -344,6 +358,46 @@ pub(crate) fn delays(message_ms: u64) -> ClusterDelays {
     ClusterDelays { message_ms, commit_ms: 2 * message_ms, failed_recall_ms: message_ms }
 }
 
-pub(crate) fn feature_id(feature: usize) -> leasehold_ledger::id::FeatureId {
-    format!("asr.tier{feature}").parse().unwrap()
+pub(crate) fn feature_id(feature: usize) -> FeatureId {
+    parse(&format!("asr.tier{feature}"))
+}
+
+/// Sets without a home, with `units` units of each of these features.
+pub(crate) fn floating_sets(prefix: &str, features: Range<usize>, units: u64) -> Vec<LicenseSet> {
+    production_sets(
+        prefix,
+        &features.map(|feature| (feature_id(feature), units)).collect::<Vec<_>>(),
+    )
+}
+
+/// Gives the sets a home, which may keep granting them for 15 minutes while it is isolated.
+pub(crate) fn with_autonomy(home: &str, sets: Vec<LicenseSet>) -> Vec<LicenseSet> {
+    let place = |set| LicenseSet { home: Some(parse(home)), autonomy_s: Some(900), ..set };
+    sets.into_iter().map(place).collect()
+}
+
+/// Asks for one unit of each of these features. The ticket is also the request id.
+pub(crate) fn checkout_item(
+    ticket: ResponseTicket,
+    features: &[usize],
+    wait_ms: u64,
+) -> CheckoutItem {
+    let line = |feature: &usize| FeatureUnits { feature: feature_id(*feature), units: 1 };
+    CheckoutItem {
+        request: RequestId(u128::from(ticket).to_be_bytes()),
+        client: ClientId(1),
+        lines: features.iter().map(line).collect(),
+        wait_ms,
+        engine_build: None,
+        tenant: None,
+        engine: EngineSlot::default(),
+    }
+}
+
+pub(crate) fn renewal(receipt: &[u8], age_ms: u64) -> EngineRequest {
+    EngineRequest::Renew { receipt: receipt.to_vec(), age_ms, uncounted_ms: 0 }
+}
+
+pub(crate) fn checkin(receipt: &[u8]) -> EngineRequest {
+    EngineRequest::Checkin { receipt: receipt.to_vec(), is_unbroken: false }
 }

@@ -1,30 +1,68 @@
 //! Plays the network and the Raft log: turns the effects of the state machines into events, and
 //! delivers these. A message is lost only if its receiver does not run, or a link is cut.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use leasehold_grantor::message::GrantorEffect;
 use leasehold_grantor::{AutonomyRecord, Grantor};
 use leasehold_leader::allocator::Allocator;
-use leasehold_leader::allocator::message::{AllocatorEffect, HeartbeatRequest, OpenLeaseRequest};
+use leasehold_leader::allocator::message::AllocatorEffect;
 use leasehold_ledger::NodeView;
 use leasehold_ledger::command::{Command, CommandOutcome};
 use leasehold_ledger::id::{NodeId, PoolId, ProcessId};
 use leasehold_messages::{PeerRequest, PeerRequestKey, PeerResponse, Recall, ResponseTicket};
 
-use super::{ClusterDriver, ClusterMachine, MachineIndex, MachineLink, MemoryCluster};
+use crate::{
+    ClusterHooks, ClusterMachine, EventQueue, MachineIndex, MemoryCluster, NodeRequest,
+    RequestSender,
+};
 
+/// Drivers use lower numbers for their tickets.
+const FIRST_PEER_TICKET: ResponseTicket = 1 << 60;
 /// How long a node waits for a response. For a hand-over, the time is shorter, because an engine
 /// waits for its result.
 const REQUEST_TIMEOUT_MS: u64 = 1_000;
 const HAND_OVER_TIMEOUT_MS: u64 = 700;
 
+#[derive(Clone, Copy, Default)]
+pub struct ClusterDelays {
+    pub message_ms: u64,
+    pub commit_ms: u64,
+    /// How long the leader takes to notice that a recall can't reach its node.
+    pub failed_recall_ms: u64,
+}
+
+/// Which other machines a machine reaches. Its links to engines are the driver's matter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MachineLink {
+    Connected,
+    /// Requests of other grantors are lost.
+    OnlyToLeader,
+    /// It reaches only the other machines behind the cut, and none of them leads.
+    BehindCut,
+    Isolated,
+}
+
+#[derive(Default)]
+pub(crate) struct PeerNetwork {
+    pub(crate) queue: EventQueue<ClusterEvent>,
+    /// The requests of nodes that have neither a response nor timed out.
+    pending: BTreeMap<ResponseTicket, PendingRequest>,
+    /// The requests of nodes that a grantor has received and not answered.
+    at_grantors: BTreeSet<ResponseTicket>,
+    sent_requests: u64,
+}
+
 #[derive(Clone, Copy)]
-pub(super) struct PendingRequest {
+struct PendingRequest {
     sender: MachineIndex,
+    /// `None`: the request is for the leader.
+    receiver: Option<NodeId>,
     process: ProcessId,
     key: PeerRequestKey,
 }
 
-pub(super) enum ClusterEvent {
+pub(crate) enum ClusterEvent {
     Request(ResponseTicket, PeerRequest),
     Response(ResponseTicket, PeerResponse),
     Failure(ResponseTicket),
@@ -41,14 +79,21 @@ pub(super) enum ClusterEvent {
     Recalled(NodeId, Vec<PoolId>, Option<Vec<(PoolId, u64)>>),
 }
 
-impl<Driver: ClusterDriver> MemoryCluster<Driver> {
+impl<Hooks: ClusterHooks> MemoryCluster<Hooks> {
     /// Appends an entry that does not come from the allocator. It is lost if there is no leader.
-    pub(crate) fn propose(&mut self, commands: Vec<Command>) {
+    pub fn propose(&mut self, commands: Vec<Command>) {
         self.append(None, commands);
     }
 
+    /// Like [`Self::propose`]. The entry is also lost if the machine does not reach the leader.
+    pub fn propose_from(&mut self, index: MachineIndex, commands: Vec<Command>) {
+        if self.machines[index].is_connected() {
+            self.propose(commands);
+        }
+    }
+
     /// Applies commands to the ledger at once.
-    pub(crate) fn apply(&mut self, commands: &[Command]) -> Vec<CommandOutcome> {
+    pub fn apply(&mut self, commands: &[Command]) -> Vec<CommandOutcome> {
         let catalog_version = self.replica.ledger.catalog_version();
         let outcomes = self.replica.apply(self.now().steady, commands);
         self.announce_entry(catalog_version);
@@ -56,7 +101,7 @@ impl<Driver: ClusterDriver> MemoryCluster<Driver> {
     }
 
     /// Sends what the state machines want to send, and collects the answers for the driver.
-    pub(crate) fn perform_effects(&mut self) {
+    pub fn perform_effects(&mut self) {
         let message_ms = self.delays.message_ms;
         for effect in self.allocator.as_mut().map(Allocator::take_effects).unwrap_or_default() {
             match effect {
@@ -79,16 +124,15 @@ impl<Driver: ClusterDriver> MemoryCluster<Driver> {
     }
 
     /// Returns false if no event is due.
-    pub(crate) fn handle_due_event(&mut self) -> bool {
-        let Some(due) = self.queue.first_entry().filter(|first| first.key().0 <= self.now_ms)
-        else {
+    pub fn handle_due_event(&mut self) -> bool {
+        let is_due = self.network.queue.next_time().is_some_and(|at_ms| at_ms <= self.now_ms);
+        let Some((_, event)) = is_due.then(|| self.network.queue.pop()).flatten() else {
             return false;
         };
-        match due.remove() {
+        match event {
             ClusterEvent::Request(ticket, request) => self.route_request(ticket, request),
             ClusterEvent::Response(ticket, response) => {
-                let pending = self.pending.get(&ticket);
-                if pending.is_some_and(|request| self.machines[request.sender].is_connected()) {
+                if self.is_link_up(ticket) {
                     self.complete_request(ticket, response);
                 }
             }
@@ -113,128 +157,99 @@ impl<Driver: ClusterDriver> MemoryCluster<Driver> {
     }
 
     fn perform_grantor_effect(&mut self, sender: MachineIndex, effect: GrantorEffect) {
-        let message = match effect {
+        let process = self.machines[sender].process;
+        let (ticket, message) = match effect {
             GrantorEffect::Answer { ticket, answer } => {
-                if !self.peer_tickets.remove(&ticket) {
+                if !self.network.at_grantors.remove(&ticket) {
                     return self.answers.push_back((sender, ticket, answer));
                 }
-                ClusterEvent::Response(ticket, answer.for_peer())
+                (ticket, ClusterEvent::Response(ticket, answer.for_peer()))
             }
             GrantorEffect::SaveRecord(record) => {
-                let saved =
-                    ClusterEvent::RecordSaved(sender, self.machines[sender].process, record);
+                let saved = ClusterEvent::RecordSaved(sender, process, record);
                 return self.schedule(self.delays.commit_ms, saved);
             }
             GrantorEffect::SendRequest(request) => {
-                let ticket = self.next_number();
-                let process = self.machines[sender].process;
-                self.pending.insert(ticket, PendingRequest { sender, process, key: request.key() });
-                let is_hand_over = matches!(request, PeerRequest::HandOver { .. });
-                let timeout_ms =
-                    if is_hand_over { HAND_OVER_TIMEOUT_MS } else { REQUEST_TIMEOUT_MS };
+                self.network.sent_requests += 1;
+                let ticket = FIRST_PEER_TICKET + self.network.sent_requests;
+                let (receiver, timeout_ms) = match request {
+                    PeerRequest::HandOver { from, .. } => (Some(from), HAND_OVER_TIMEOUT_MS),
+                    PeerRequest::ForwardCheckin { to, .. } => (Some(to), REQUEST_TIMEOUT_MS),
+                    PeerRequest::OpenLease { .. }
+                    | PeerRequest::Heartbeat { .. }
+                    | PeerRequest::Operate(_) => (None, REQUEST_TIMEOUT_MS),
+                };
+                let pending = PendingRequest { sender, receiver, process, key: request.key() };
+                self.network.pending.insert(ticket, pending);
                 self.schedule(timeout_ms, ClusterEvent::Failure(ticket));
-                ClusterEvent::Request(ticket, request)
+                (ticket, ClusterEvent::Request(ticket, request))
             }
         };
-        if self.machines[sender].is_connected() {
+        if self.machines[sender].link != MachineLink::Isolated && self.is_link_up(ticket) {
             self.schedule(self.delays.message_ms, message);
         }
     }
 
+    /// Whether the sender of a pending request runs, and has a link for that kind of request.
+    fn is_link_up(&self, ticket: ResponseTicket) -> bool {
+        self.network.pending.get(&ticket).is_some_and(|request| {
+            let sender = &self.machines[request.sender];
+            sender.is_connected()
+                || (sender.link == MachineLink::BehindCut && request.receiver.is_some())
+        })
+    }
+
     fn route_request(&mut self, ticket: ResponseTicket, mut request: PeerRequest) {
-        let peer = match request {
-            PeerRequest::HandOver { from: peer, .. }
-            | PeerRequest::ForwardCheckin { to: peer, .. } => Some(peer),
-            PeerRequest::OpenLease { .. }
-            | PeerRequest::Heartbeat { .. }
-            | PeerRequest::Operate(_) => None,
+        let Some(pending) = self.network.pending.get(&ticket).copied() else { return };
+        let sender = &self.machines[pending.sender];
+        let side = if sender.link == MachineLink::BehindCut {
+            sender.link
+        } else {
+            MachineLink::Connected
         };
         let is_peer = |machine: &ClusterMachine| {
-            Some(machine.id) == peer
-                && machine.link == MachineLink::Connected
-                && !machine.is_powered_off
+            Some(machine.id) == pending.receiver && machine.link == side && !machine.is_powered_off
         };
         let receiver =
-            self.machines.iter().position(|machine| is_peer(machine) && machine.is_connected());
-        let is_received = receiver.is_some() || (peer.is_none() && self.allocator.is_some());
-        self.driver.on_request(self.now_ms, &self.replica.ledger, &mut request, is_received);
-        if let Some(receiver) = receiver {
-            self.deliver_to_grantor(receiver, ticket, request);
-        } else if is_received {
-            self.deliver_to_allocator(ticket, request);
-        } else if self.machines.iter().any(is_peer) {
+            self.machines.iter().position(|machine| is_peer(machine) && machine.grantor.is_some());
+        let is_received =
+            receiver.is_some() || (pending.receiver.is_none() && self.allocator.is_some());
+        self.hooks.on_request(self.now_ms, &self.replica.ledger, &mut request, is_received);
+        let sender = RequestSender {
+            node: sender.id,
+            process: pending.process,
+            ended_processes: &sender.ended_processes,
+            grantor: sender.grantor.as_ref(),
+            applied: Hooks::READS_EACH_COMMIT.then(|| self.replica.ledger.checkpoint()),
+        };
+        match (NodeRequest::new(&sender, request), receiver) {
+            (NodeRequest::ToLeader(request), _) => {
+                self.at_leader(|allocator, now, replica| {
+                    request.deliver(allocator, now, replica, ticket)
+                });
+            }
+            (NodeRequest::ToGrantor(_, request), Some(receiver)) => {
+                self.network.at_grantors.insert(ticket);
+                self.at_machine(receiver, |grantor, now| request.deliver(grantor, now, ticket));
+            }
             // The machine refuses the connection.
-            self.complete_request(ticket, PeerResponse::NoResponse);
-        }
-    }
-
-    fn deliver_to_grantor(
-        &mut self,
-        index: MachineIndex,
-        ticket: ResponseTicket,
-        request: PeerRequest,
-    ) {
-        let sender = self.machines[self.pending[&ticket].sender].id;
-        self.peer_tickets.insert(ticket);
-        self.at_machine(index, |grantor, now| match request {
-            PeerRequest::HandOver { receipt, .. } => {
-                grantor.handle_hand_over(now, &receipt, sender, ticket)
+            (NodeRequest::ToGrantor(..), None) if self.machines.iter().any(is_peer) => {
+                self.complete_request(ticket, PeerResponse::NoResponse);
             }
-            PeerRequest::ForwardCheckin { receipt, .. } => {
-                grantor.handle_forwarded_checkin(now, &receipt, ticket)
-            }
-            PeerRequest::OpenLease { .. }
-            | PeerRequest::Heartbeat { .. }
-            | PeerRequest::Operate(_) => unreachable!("not for a grantor: {request:?}"),
-        });
-    }
-
-    fn deliver_to_allocator(&mut self, ticket: ResponseTicket, request: PeerRequest) {
-        let PendingRequest { sender, process, .. } = self.pending[&ticket];
-        let node = self.machines[sender].id;
-        match request {
-            PeerRequest::OpenLease { after } => {
-                let ended_processes = self.machines[sender].ended_processes.clone();
-                let has_surrendered =
-                    self.machines[sender].grantor.as_ref().is_some_and(Grantor::has_surrendered);
-                let open =
-                    OpenLeaseRequest { node, process, after, ended_processes, has_surrendered };
-                self.at_leader(|allocator, now, replica| {
-                    allocator.handle_open(now, replica, open, ticket)
-                });
-            }
-            PeerRequest::Heartbeat { epoch, seq, last_answered_seq, since, report } => {
-                let applied = Driver::READS_EACH_COMMIT.then(|| self.replica.ledger.checkpoint());
-                let heartbeat = HeartbeatRequest {
-                    node,
-                    epoch,
-                    seq,
-                    last_answered_seq,
-                    since,
-                    applied,
-                    report: *report,
-                };
-                self.at_leader(|allocator, now, replica| {
-                    allocator.handle_heartbeat(now, replica, heartbeat, ticket)
-                });
-            }
-            PeerRequest::Operate(operation) => self.at_leader(|allocator, _, replica| {
-                allocator.handle_operate(replica, node, operation, ticket);
-            }),
-            PeerRequest::HandOver { .. } | PeerRequest::ForwardCheckin { .. } => {
-                unreachable!("not for the allocator: {request:?}")
-            }
+            (NodeRequest::ToGrantor(..), None) => {}
         }
     }
 
     fn complete_request(&mut self, ticket: ResponseTicket, response: PeerResponse) {
-        let Some(PendingRequest { sender, process, key }) = self.pending.remove(&ticket) else {
+        let Some(PendingRequest { sender, process, key, .. }) =
+            self.network.pending.remove(&ticket)
+        else {
             return;
         };
         if self.machines[sender].process != process {
             return;
         }
-        let response = self.driver.on_response(response);
+        let response = self.hooks.on_response(response);
         if let Some(view) = response.view() {
             self.refresh_catalog(sender, view.catalog_version);
         }
@@ -242,6 +257,7 @@ impl<Driver: ClusterDriver> MemoryCluster<Driver> {
     }
 
     fn recall(&mut self, node: NodeId, recalls: &[Recall]) {
+        self.hooks.on_recall();
         let returning = self.connected_machine(node).and_then(|index| {
             self.at_machine(index, |grantor, now| grantor.handle_recall(now, recalls))
         });
@@ -260,7 +276,7 @@ impl<Driver: ClusterDriver> MemoryCluster<Driver> {
         if self.term() != Some(term) {
             return;
         }
-        self.driver.on_entry(&self.replica.ledger, &mut commands);
+        self.hooks.on_entry(&self.replica.ledger, &mut commands);
         let catalog_version = self.replica.ledger.catalog_version();
         self.at_leader(|allocator, now, replica| {
             let outcomes = replica.apply(now.steady, &commands);
@@ -286,7 +302,7 @@ impl<Driver: ClusterDriver> MemoryCluster<Driver> {
                 continue;
             };
             let ledger = &self.replica.ledger;
-            if Driver::READS_EACH_COMMIT || is_unlimited {
+            if Hooks::READS_EACH_COMMIT || is_unlimited {
                 self.send_update(index, Some(ledger.view_since(*id, grantor.synced_version())));
             } else if ledger.catalog_version() > former_catalog_version {
                 self.send_update(index, None);
@@ -294,7 +310,7 @@ impl<Driver: ClusterDriver> MemoryCluster<Driver> {
         }
     }
 
-    pub(super) fn send_update(&mut self, index: MachineIndex, view: Option<NodeView>) {
+    pub(crate) fn send_update(&mut self, index: MachineIndex, view: Option<NodeView>) {
         let update = ClusterEvent::Update(index, self.machines[index].process, view);
         self.schedule(self.delays.message_ms, update);
     }
@@ -305,7 +321,7 @@ impl<Driver: ClusterDriver> MemoryCluster<Driver> {
         }
         self.refresh_catalog(index, self.replica.ledger.catalog_version());
         if let Some(view) = view {
-            let view = self.driver.on_view(view);
+            let view = self.hooks.on_view(view);
             self.at_machine(index, |grantor, now| grantor.on_view(now, &view));
         }
     }
@@ -315,13 +331,12 @@ impl<Driver: ClusterDriver> MemoryCluster<Driver> {
         let grantor = self.machines[index].grantor.as_ref();
         if grantor.is_some_and(|grantor| grantor.catalog_version() < version) {
             let mut catalog = self.replica.ledger.catalog();
-            self.driver.on_catalog(&mut catalog);
+            self.hooks.on_catalog(&mut catalog);
             self.at_machine(index, |grantor, now| grantor.on_catalog(now, catalog));
         }
     }
 
     fn schedule(&mut self, after_ms: u64, event: ClusterEvent) {
-        let number = self.next_number();
-        self.queue.insert((self.now_ms + after_ms, number), event);
+        self.network.queue.push(self.now_ms + after_ms, event);
     }
 }
