@@ -4,7 +4,7 @@
 //!
 //! The name of an injected fault begins with `fault`.
 
-use crate::judge::Excuse;
+use crate::checkers::Excuse;
 use crate::runner::SeedsSummary;
 
 /// The kinds that must occur in a run with at least this many seeds. If one does not, the run has
@@ -200,7 +200,7 @@ const OPTIONAL_KINDS: &[&str] = &[
 const TENANT_KINDS: [(u64, &[&str]); 3] = [
     (100, FREQUENT_WITH_TENANTS),
     (5_000, RARE_WITH_TENANTS),
-    (u64::MAX, &["scene played", "overdraft refused"]),
+    (u64::MAX, &["scenario played", "overdraft refused"]),
 ];
 
 const FREQUENT_WITH_TENANTS: &[&str] = &[

@@ -18,8 +18,8 @@ use leasehold_machines::clock::{LocalClock, MS, SECOND, TrueTime};
 use leasehold_messages::FeatureUnits;
 use leasehold_types::limits::WAIT_MS_MAX;
 
+use crate::checkers::{FailedRenewal, LapseCause};
 use crate::event::{EngineIndex, MachineIndex, RpcId, SimEvent};
-use crate::judge::{FailedRenewal, LapseCause};
 use crate::last_renewal::EndedCall;
 use crate::mutation::Mutation;
 use crate::network::DeliveryOutcome;
@@ -489,7 +489,7 @@ impl SimWorld {
     pub(crate) fn lapse(&mut self, engine: EngineIndex, cause: LapseCause) {
         let EngineStage::Licensed(licensed) = &self.engines[engine].stage else { return };
         let licensed = licensed.clone();
-        self.judge_lost_call(engine, cause);
+        self.check_lost_call(engine, cause);
         let until = self.now + self.rng.below(SECOND);
         self.engines[engine].stage = EngineStage::Idle { until };
         self.check_in(engine, licensed.receipt.clone(), licensed.node);

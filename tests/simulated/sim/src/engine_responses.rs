@@ -10,9 +10,9 @@ use leasehold_ledger::time::{ENGINE_DRIFT_PPM, Moment, shorten_for_drift};
 use leasehold_machines::clock::{MS, TrueTime};
 use leasehold_messages::{Denial, DenialKind, FeatureUnits};
 
+use crate::checkers::LapseCause;
 use crate::engine::{EngineRpc, EngineStage, LicensedCall, NodeSlot, RpcKind};
 use crate::event::{EngineIndex, MachineIndex, RpcId, SimEngineResponse};
-use crate::judge::LapseCause;
 use crate::mutation::Mutation;
 use crate::network::DeliveryOutcome;
 use crate::plan::FaultProfile;
@@ -134,7 +134,7 @@ impl SimWorld {
         }
     }
 
-    /// If this was the renewal that the engine needed, notes its failure for the judge.
+    /// If this was the renewal that the engine needed, notes its failure for the checker.
     pub(crate) fn note_current_renewal_failure(
         &mut self,
         engine: EngineIndex,

@@ -1,7 +1,7 @@
 //! The simulator's ground truth about the health of each machine: whether anything except its own
 //! software could keep it from granting, such as a pause, a partition or a missing leader. The
 //! checks use it to tell a failure that a fault explains from a bug. It is updated with every Raft
-//! tick, after every fault, and before a lost call is judged.
+//! tick, after every fault, and before a lost call is checked.
 //!
 //! A machine is *healthy* while no fault affects it. It is *ready* once it has also had the time to
 //! recover from the last one.

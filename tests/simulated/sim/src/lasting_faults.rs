@@ -1,6 +1,6 @@
 //! Faults that stay. In these runs, only a *core* of the machines is healed at the end: a quorum, or
 //! one of two data centers. The others keep their faults for good, or get one. So nothing can wait
-//! for them to return. `judge` says which calls and callers the core must serve.
+//! for them to return. `checkers` says which calls and callers the core must serve.
 
 use leasehold_ledger::id::NodeId;
 use leasehold_machines::clock::{MS, TrueTime};

@@ -18,25 +18,26 @@
 //! | `final_check` | the check after the last fault |
 //! | `members`, `entitlements` | membership changes; entitlements |
 //! | `checks`, `lease_checks`, `claim_checks` | invariants that must hold at any time |
-//! | `judge`, `health` | the guarantees, as engines see them; which faults affect a machine |
+//! | `checkers`, `health` | the guarantees, as engines see them; which faults affect a machine |
 //! | `failover` | operators' orders for sites and backup sets, and when a set must be active |
 //! | `waiters` | waiting requests, which must not be denied idle units |
 //! | `event_counts`, `coverage` | counts of each kind of event, and the kinds that must occur |
 //! | `mutation`, `*_mutations` | rules that are removed to test the simulator |
-//! | `tenants` | policies and evictions among the faults, with their checks and scenes |
+//! | `tenants` | policies and evictions among the faults, with their checks and scenarios |
 //! | `two_sites` | unlimited autonomy among the faults, with its checks |
 //! | `metering` | a simulation of billed usage, which must be counted once |
 //! | `vendor` | a simulation of 200 days with a vendor that can't always be reached |
 //! | `crowd` | a simulation of many features and calls, with the real SDK in the engines |
 //! | `service` | a simulation that counts the callers whom a fault costs their license |
 //! | `life` | a simulation of two data centers through renewals, purchases and maintenance |
-//! | `witness` | a simulation that compares the cluster's numbers with what engines saw |
-//! | `testbed` | the simpler cluster of `leasehold_machines` with engines, on which `crowd`, `service`, `life`, `witness` and the scenes run |
+//! | `history_check` | a simulation that compares the cluster's numbers with what engines saw |
+//! | `testbed` | the simpler cluster of `leasehold_machines` with engines, on which `crowd`, `service`, `life`, `history_check` and the scenarios run |
 //! | `runner`, `results` | many seeds on all cores, and their results |
 //!
 //! **Not simulated:** Raft, whose guarantees are assumed; disks; wire formats.
 
 mod call_mutations;
+mod checkers;
 mod checks;
 mod claim_checks;
 mod coverage;
@@ -51,7 +52,7 @@ mod fault;
 mod fault_injection;
 mod final_check;
 mod health;
-mod judge;
+pub mod history_check;
 mod last_renewal;
 mod lasting_faults;
 mod leader;
@@ -79,7 +80,6 @@ mod two_sites;
 pub mod vendor;
 mod waiters;
 mod wake;
-pub mod witness;
 mod world;
 
 pub use coverage::{missing_kinds, unknown_kinds};

@@ -1,4 +1,4 @@
-//! Mutations that tamper with messages between the state machines: commands before they are
+//! Mutations that change messages between the state machines: commands before they are
 //! committed, views (what the ledger tells a node about its allocations), responses and snapshots.
 //! A mutation removes one rule of the design, to test that the simulator detects that. `mutation`
 //! lists and describes them all.
@@ -15,7 +15,7 @@ use leasehold_machines::LeaderRequest;
 use leasehold_messages::{OpenLeaseOutcome, OpenLeaseResponse, OperationResponse, PeerResponse};
 
 use crate::mutation::Mutation;
-use crate::tenants::tampering;
+use crate::tenants::mutations;
 use crate::world::SimWorld;
 
 /// Views are changed only from this version of the ledger on, because units must be granted first.
@@ -38,7 +38,7 @@ impl SimWorld {
     }
 
     pub(crate) fn mutate_before_commit(&mut self, command: &mut Command) {
-        tampering::mutate_command(self.mutation, &self.raft.ledger, command);
+        mutations::mutate_command(self.mutation, &self.raft.ledger, command);
         match self.mutation {
             Some(Mutation::FreezeWithoutCompare) => self.skip_freeze_compare(command),
             Some(Mutation::LedgerClockStopped) => {
@@ -95,7 +95,7 @@ impl SimWorld {
     }
 
     pub(crate) fn mutated_view(&self, mut view: NodeView) -> NodeView {
-        tampering::mutate_view(self.mutation, &mut view);
+        mutations::mutate_view(self.mutation, &mut view);
         match self.mutation {
             Some(Mutation::ReclaimedTwice) => {
                 // The grantor knows the checkout by its real id, so undo the alias.

@@ -3,16 +3,16 @@
 //! about that rule.
 //!
 //! The state machines of `crates/rules` (the ledger, each node's grantor and the leader's allocator) stay
-//! unchanged. The simulator tampers with their inputs and outputs instead. This file lists all
+//! unchanged. The simulator changes their inputs and outputs instead. This file lists all
 //! mutations. The files `*_mutations`, `tenants`, `two_sites` and `service` implement them.
 //!
 //! T is the duration of a node's lease, TTL the lifetime of a checkout without a renewal, and ρ the
 //! largest error of a clock's rate. An autonomy is how long an isolated site may keep granting.
 
-use crate::judge::LOST_CALL_PREFIX;
+use crate::checkers::LOST_CALL_PREFIX;
 use crate::service::SERVICE_PREFIX;
 use crate::tenants::FIRST_TENANT_SEED;
-use crate::tenants::scenes::SCENE_PREFIX;
+use crate::tenants::scenarios::SCENARIO_PREFIX;
 
 /// Defines [`Mutation`] from rows of `Variant = (name, known seed) => [symptoms]`. The doc comment
 /// of a row is also its description.
@@ -235,73 +235,73 @@ mutations! {
         => ["quota from node", "QUOTA from node"],
     /// Caps: the ledger gives no permits for running calls that lack them.
     PermitsNotOverdrawn = ("missing permits are not overdrawn", 1_000_000_011)
-        => ["scene: calls above a new cap"],
+        => ["scenario: calls above a new cap"],
     /// Caps: reclaims and hand-overs move only licenses.
     MoveLeavesPermits = ("a call moves without its permits", 1_000_000_014)
-        => ["scene: calls after a restart"],
+        => ["scenario: calls after a restart"],
     /// Caps: the permits of an ended lease are released at once.
     PermitsNotFrozen = ("permits do not freeze", 1_000_000_013)
-        => ["scene: calls beside those of a dead node"],
+        => ["scenario: calls beside those of a dead node"],
     /// Caps: a cap with too many permits allocated is no reduction.
     LoweredCapIgnored = ("a node reuses the permits of an exceeded cap", 1_000_000_011)
-        => ["scene: calls under a lowered cap"],
+        => ["scenario: calls under a lowered cap"],
     /// Caps: the leader confirms a policy in the name of all nodes.
     PolicyConfirmedEarly = ("a policy is confirmed without the nodes", 1_000_000_012)
-        => ["scene: calls above a confirmed cap"],
+        => ["scenario: calls above a confirmed cap"],
     /// Caps: an isolated site can't use its permits.
     PermitsWithoutAutonomy = ("permits have no autonomy", 1_000_000_003)
-        => ["scene: calls at the isolated site"],
+        => ["scenario: calls at the isolated site"],
     /// Caps: the permits of a failed site count while its backup set is active.
     CapIgnoresBackup = ("a cap does not grow for a backup set", 1_000_000_004)
-        => ["scene: calls on the backup set"],
+        => ["scenario: calls on the backup set"],
     /// Caps: requests for permits have only the client's room in the queue for licenses.
     CapsShareOneQueue = ("all caps share one queue", 1_000_000_000)
-        => ["scene: idle tenants served"],
+        => ["scenario: idle tenants served"],
     /// Caps: a request that waits for a permit asks for its licenses, too.
     LicensesBeforePermit = ("a request draws licenses before its permit", 1_000_000_017)
-        => ["scene: licenses drawn for a full tenant"],
+        => ["scenario: licenses drawn for a full tenant"],
     /// Caps: the queue of a cap is not limited to its size.
     PermitQueueUnbounded = ("any number of requests wait at a cap", 1_000_000_001)
-        => ["scene: requests that wait at a full cap"],
+        => ["scenario: requests that wait at a full cap"],
     /// Caps: a node returns idle permits only after a recall.
     IdlePermitsKept = ("a node keeps all idle permits", 1_000_000_002)
-        => ["scene: calls served without a recall"],
+        => ["scenario: calls served without a recall"],
     /// Reservations: the units are taken from each license set.
     ReservedInEachSet = ("two sets double a reservation", 1_000_000_005)
-        => ["scene: calls on shared units"],
+        => ["scenario: calls on shared units"],
     /// Reservations: the pools of a new entitlement are not divided.
     ReservationEndsWithSet = ("a renamed set voids a reservation", 1_000_000_006)
-        => ["scene: calls on reserved units"],
+        => ["scenario: calls on reserved units"],
     /// Reservations: nodes keep granting shared units that are owed to a tenant.
     SharedUnitsNotReduced = ("a reservation does not reduce shared units", 1_000_000_007)
-        => ["scene: calls on reserved units"],
+        => ["scenario: calls on reserved units"],
     /// Reservations: a part may be drawn although all units of its pool are in use.
     PartsHaveOwnReserves = ("reserved units are added to a full pool", 1_000_000_007)
-        => ["scene: calls above the signed units"],
+        => ["scenario: calls above the signed units"],
     /// Reservations: if the entitlement is too small, the first tenant gets all of it.
     FirstReservationWins = ("reservations do not shrink in proportion", 1_000_000_008)
-        => ["scene: calls on reserved units"],
+        => ["scenario: calls on reserved units"],
     /// Reservations: a tenant gets shared units while its own are idle.
     SharedUnitsFirst = ("a tenant takes shared units before its own", 1_000_000_005)
-        => ["scene: calls on shared units"],
+        => ["scenario: calls on shared units"],
     /// Reservations: the requests of other tenants can fill the whole queue.
     ReservationWithoutRoom = ("a reservation has no room in a full queue", 1_000_000_009)
-        => ["scene: calls on reserved units"],
+        => ["scenario: calls on reserved units"],
     /// Reservations: a call whose units are withheld may use no foreign part.
     ReservedUnitsNotBorrowed = ("a running call can't borrow reserved units", 1_000_000_010)
-        => ["scene: calls that survive"],
+        => ["scenario: calls that survive"],
     /// Reservations: a running call takes another tenant's part while shared units are free.
     ReservedUnitsBorrowedFirst = ("a running call borrows reserved units first", 1_000_000_018)
-        => ["scene: calls on borrowed units"],
+        => ["scenario: calls on borrowed units"],
     /// Reservations: a part does not grow by the units that other tenants have borrowed.
     BorrowedUnitsNotReplaced = ("borrowed units are not replaced", 1_000_000_010)
-        => ["scene: calls on reserved units"],
+        => ["scenario: calls on reserved units"],
     /// Evictions: a call gets a new start at another node.
     MoveRestartsAge = ("a move restarts the age of a call", 1_000_000_015)
-        => ["scene: calls beyond their longest duration"],
+        => ["scenario: calls beyond their longest duration"],
     /// Evictions: the units are granted again although the denial may be lost.
     EvictionFreesAtOnce = ("an eviction frees units at once", 1_000_000_016)
-        => ["scene: units granted twice"],
+        => ["scenario: units granted twice"],
     /// Evictions: nodes renew calls without a look at the orders.
     EvictionIgnored = ("a node ignores an eviction", 1_000_000_038)
         => ["an evicted call was renewed"],
@@ -310,7 +310,7 @@ mutations! {
         => ["that was not evicted"],
     /// Tenants: at another node, a call belongs to its client's default tenant.
     MoveDropsTenant = ("a move drops the tenant", 1_000_000_014)
-        => ["scene: calls above the cap"],
+        => ["scenario: calls above the cap"],
     /// Metering: a segment reaches the ledger without its tally by tenant.
     UsageWithoutTenant = ("usage loses its tenant", 1_000_000_002)
         => ["usage by tenant"],
@@ -425,9 +425,9 @@ impl Mutation {
         self.symptoms().iter().chain(&["over-issue"]).any(|symptom| violation.contains(symptom))
     }
 
-    /// Whether a scene shows the missing rule, and not the simulation of the cluster.
-    pub(crate) fn affects_scene(self) -> bool {
-        self.symptoms().iter().any(|symptom| symptom.starts_with(SCENE_PREFIX))
+    /// Whether a scenario shows the missing rule, and not the simulation of the cluster.
+    pub(crate) fn affects_scenario(self) -> bool {
+        self.symptoms().iter().any(|symptom| symptom.starts_with(SCENARIO_PREFIX))
     }
 
     /// Whether the mutation belongs to the service simulation.

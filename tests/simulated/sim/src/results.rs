@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use leasehold_machines::clock::SECOND;
 use leasehold_results::{LayerResults, MutationResult};
 
+use crate::checkers::LOST_CALL_PREFIX;
 use crate::coverage::known_kinds;
-use crate::judge::LOST_CALL_PREFIX;
 use crate::runner::{SeedReport, SeedsSummary};
 use crate::service::missed_goals;
 use crate::vendor;
@@ -212,7 +212,7 @@ pub fn mutations(header: LayerResults, mutations: &[MutationResult]) -> LayerRes
 
 /// The results of the comparison between the cluster's numbers and what engines saw.
 #[must_use]
-pub fn witness(header: LayerResults, summary: &SeedsSummary) -> LayerResults {
+pub fn history_check(header: LayerResults, summary: &SeedsSummary) -> LayerResults {
     let mut volume = BTreeMap::from([("seeds".to_owned(), summary.seeds)]);
     let mut faults = BTreeMap::new();
     for (kind, times) in summary.event_counts.iter() {
@@ -224,7 +224,7 @@ pub fn witness(header: LayerResults, summary: &SeedsSummary) -> LayerResults {
     LayerResults {
         volume,
         faults,
-        checks: WITNESS_CHECKS.map(str::to_owned).to_vec(),
+        checks: HISTORY_CHECKS.map(str::to_owned).to_vec(),
         violations: summary.failures.len() as u64,
         not_covered: vec![
             "the stored history, and how commands merge and print it: `make chaos` covers them"
@@ -235,12 +235,12 @@ pub fn witness(header: LayerResults, summary: &SeedsSummary) -> LayerResults {
     }
 }
 
-const WITNESS_CHECKS: [&str; 7] = [
+const HISTORY_CHECKS: [&str; 7] = [
     "no peak is above the units in force, or more than 2 % or one unit above the truth, each minute",
     "peak and average are within 2 % or one unit of the truth, in each minute that is fully known",
-    "counts of callers and lost calls are right or marked as not exact, each minute and each scene",
-    "all numbers are known in scenes in which no node fails, and at the end of every scene",
-    "the list of denials has each engine's callers and lost calls once, after each scene",
+    "counts of callers and lost calls are right or marked as not exact, each minute and each scenario",
+    "all numbers are known in scenarios in which no node fails, and at the end of every scenario",
+    "the list of denials has each engine's callers and lost calls once, after each scenario",
     "the list of holders has each engine's calls under its address, every 5 seconds",
     "no license was granted in a recorded outage, and each long time without one is recorded",
 ];

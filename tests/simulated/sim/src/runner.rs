@@ -19,7 +19,7 @@ use crate::metering;
 use crate::mutation::Mutation;
 use crate::plan::PROFILE_PERIOD;
 use crate::service;
-use crate::tenants::{FIRST_TENANT_SEED, scenes};
+use crate::tenants::{FIRST_TENANT_SEED, scenarios};
 use crate::two_sites::FIRST_TWO_SITE_SEED;
 use crate::world::SimWorld;
 
@@ -106,7 +106,7 @@ pub fn run_traced(seed: u64, mutation: Option<Mutation>) -> SeedReport {
     run_world(seed, mutation, true)
 }
 
-/// Runs the metering simulation, any scene, and then the cluster. With a mutation, runs only the one
+/// Runs the metering simulation, any scenario, and then the cluster. With a mutation, runs only the one
 /// that the mutation affects.
 fn run_world(seed: u64, mutation: Option<Mutation>, is_traced: bool) -> SeedReport {
     if mutation.is_some_and(Mutation::affects_service) {
@@ -120,13 +120,13 @@ fn run_world(seed: u64, mutation: Option<Mutation>, is_traced: bool) -> SeedRepo
         if is_metering_mutation || runs_all {
             world.violation = metering::run(seed, mutation, &mut world.event_counts);
         }
-        let is_scene_mutation = mutation.is_some_and(Mutation::affects_scene);
-        if (is_scene_mutation || runs_all)
-            && let Some(violation) = scenes::run(seed, mutation, &mut world.event_counts)
+        let is_scenario_mutation = mutation.is_some_and(Mutation::affects_scenario);
+        if (is_scenario_mutation || runs_all)
+            && let Some(violation) = scenarios::run(seed, mutation, &mut world.event_counts)
         {
             world.record_violation(violation);
         }
-        if !is_metering_mutation && !is_scene_mutation && world.violation.is_none() {
+        if !is_metering_mutation && !is_scenario_mutation && world.violation.is_none() {
             world.run();
         }
     }))

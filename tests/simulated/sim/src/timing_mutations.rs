@@ -10,7 +10,7 @@ use leasehold_messages::PeerRequestKey;
 use crate::event::ProcessIndex;
 use crate::mutation::Mutation;
 use crate::process::AwaitedResponse;
-use crate::tenants::tampering;
+use crate::tenants::mutations;
 use crate::world::SimWorld;
 
 /// The token of forged proposals. No allocator uses it.
@@ -19,7 +19,7 @@ const FORGED_TOKEN: u64 = u64::MAX;
 impl SimWorld {
     /// The catalog (timings, pools and license sets) as grantors get it under this run's mutation.
     pub(crate) fn mutated_catalog(&self, mut catalog: Catalog) -> Catalog {
-        tampering::mutate_catalog(self.mutation, &mut catalog);
+        mutations::mutate_catalog(self.mutation, &mut catalog);
         let timings = catalog.timings;
         match self.mutation {
             Some(Mutation::HolderIgnoresDrift) => {

@@ -21,12 +21,12 @@ use leasehold_machines::commands::{admission_commands, node_name, receipt_keys};
 use leasehold_machines::{EventQueue, NodeRole};
 use leasehold_types::entitlement::Date;
 
+use crate::checkers::CheckerNotes;
 use crate::engine::{EngineStage, NodeSlot, SimEngine};
 use crate::entitlements::EntitlementGenerator;
 use crate::event::{EngineIndex, FinalCheckStep, MachineIndex, ProcessIndex, RpcId, SimEvent};
 use crate::event_counts::EventCounts;
 use crate::health::MachineHealth;
-use crate::judge::JudgeNotes;
 use crate::mutation::Mutation;
 use crate::network::{NetworkPeer, PartitionTable};
 use crate::plan::{FaultProfile, RunPlan};
@@ -80,7 +80,7 @@ pub(crate) struct SimWorld {
     pub(crate) violation: Option<String>,
     /// Lines of the trace, if one is kept.
     pub(crate) trace_lines: Option<Vec<String>>,
-    pub(crate) judge: JudgeNotes,
+    pub(crate) notes: CheckerNotes,
     /// The calls that were lost with an excuse.
     pub(crate) lost_calls: Vec<String>,
     /// The largest excess of a pool's units in use over its allocated units.
@@ -199,7 +199,7 @@ impl SimWorld {
             backup_causes: BTreeSet::new(),
             violation: None,
             trace_lines: is_traced.then(Vec::new),
-            judge: JudgeNotes::default(),
+            notes: CheckerNotes::default(),
             lost_calls: Vec::new(),
             over_issued: 0,
             moved_at: BTreeMap::new(),

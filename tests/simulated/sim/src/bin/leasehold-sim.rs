@@ -13,9 +13,9 @@ use anyhow::Result;
 use leasehold_results::{LayerResults, MutationResult};
 use leasehold_sim::crowd::{self, CrowdSize};
 use leasehold_sim::{
-    MAX_SEEDS, Mutation, SeedProgressFn, SeedsSummary, digest, life, measure_detection,
-    missing_kinds, results, run_many, run_metering_many, run_tenants_many, run_traced,
-    run_two_sites_many, service, unknown_kinds, vendor, witness,
+    MAX_SEEDS, Mutation, SeedProgressFn, SeedsSummary, digest, history_check, life,
+    measure_detection, missing_kinds, results, run_many, run_metering_many, run_tenants_many,
+    run_traced, run_two_sites_many, service, unknown_kinds, vendor,
 };
 
 const USAGE: &str = "usage:
@@ -26,7 +26,7 @@ const USAGE: &str = "usage:
   leasehold-sim --mutations FIRST [RULE...] [--results FILE]
   leasehold-sim --metering FIRST..END [--minutes N] [--results FILE]
   leasehold-sim --vendor FIRST..END [--minutes N] [--results FILE]
-  leasehold-sim --witness FIRST..END [--minutes N] [--results FILE]
+  leasehold-sim --history-check FIRST..END [--minutes N] [--results FILE]
   leasehold-sim --service FIRST..END [--minutes N] [--results FILE]
   leasehold-sim --life FIRST..END [--minutes N] [--results FILE]
   leasehold-sim --digest FIRST..END
@@ -236,10 +236,10 @@ static LAYERS: [SimLayer; 8] = [
         requires_all_kinds: false,
     },
     SimLayer {
-        option: "--witness",
-        name: "witness",
-        run: witness::run_many,
-        results: results::witness,
+        option: "--history-check",
+        name: "history-check",
+        run: history_check::run_many,
+        results: results::history_check,
         requires_all_kinds: false,
     },
 ];

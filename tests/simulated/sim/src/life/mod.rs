@@ -2,7 +2,7 @@
 //! maintenance for 1+1 or 2+2 nodes. Engines with the SDK run at both sites, at 70 % of the bought units.
 //! After the installation, no operator touches a placement.
 //!
-//! | a run fails if | judged by |
+//! | a run fails if | checked by |
 //! |---|---|
 //! | the failover loses a call or a unit of the first day, and `status` had no warning | the calls and callers that engines saw |
 //! | an engine can't get all bought units while no node has a fault | callers who take every free unit |

@@ -4,7 +4,7 @@
 //!
 //! A line decides when its calls begin and end, and the machine does the rest. The line's
 //! [`EngineStage`] mirrors the machine's notices, so all safety checks count its license.
-//! `transport` carries the requests, and `renewals` shows the lines' renewals to the judge.
+//! `transport` carries the requests, and `renewals` shows the lines' renewals to the checker.
 
 mod renewals;
 mod transport;
@@ -205,7 +205,7 @@ impl SimWorld {
             ClientNotice::Lapsed { key, denied: None, .. } => {
                 let Some(line) = self.line_of(key) else { return };
                 self.event_counts.count("SDK call lapsed");
-                self.judge_sdk_lapse(line);
+                self.check_sdk_lapse(line);
                 self.await_license(line, self.engine_moment(line) + 2 * self.plan.timings.lease_ms);
             }
             ClientNotice::Refused { key, .. } => {

@@ -1,4 +1,4 @@
-//! Records each item of the SDK's batched renewals as a request of its line. So the judge
+//! Records each item of the SDK's batched renewals as a request of its line. So the checker
 //! treats the SDK's lost calls like those of the independent engine.
 
 use leasehold_client::state_machine::{OutgoingRpc, RpcAnswers, RpcFailure, RpcItems};
@@ -6,9 +6,9 @@ use leasehold_grantor::message::GrantorResponse;
 use leasehold_ledger::policy::PolicyRule;
 use leasehold_wire::v1::renew_answer::Answer;
 
+use crate::checkers::LapseCause;
 use crate::engine::{EngineStage, RpcKind};
 use crate::event::{EngineIndex, RpcId};
-use crate::judge::LapseCause;
 use crate::network::DeliveryOutcome;
 use crate::world::SimWorld;
 
@@ -70,10 +70,10 @@ impl SimWorld {
         }
     }
 
-    pub(super) fn judge_sdk_lapse(&mut self, line: EngineIndex) {
+    pub(super) fn check_sdk_lapse(&mut self, line: EngineIndex) {
         self.sdk_call(line).renewal = None;
         if !std::mem::take(&mut self.sdk_call(line).is_evicted) {
-            self.judge_lost_call(line, LapseCause::Expired);
+            self.check_lost_call(line, LapseCause::Expired);
         }
     }
 

@@ -1,5 +1,5 @@
 //! The faults of the service simulation, and what each may cost. Each run must be back to normal in
-//! time. A run has only some hundred callers, so the share of denied ones is judged over all runs.
+//! time. A run has only some hundred callers, so the share of denied ones is checked over all runs.
 
 use leasehold_client::state_machine::NodeIndex;
 
@@ -213,7 +213,7 @@ impl ServiceCase {
         }
     }
 
-    pub(super) fn judge(self, records: &[CallerRecord]) -> Result<(), String> {
+    pub(super) fn check(self, records: &[CallerRecord]) -> Result<(), String> {
         let goals = LOADS.into_iter().zip(self.max_denied_per_mille());
         for ((lines, max_per_mille), record) in goals.zip(records) {
             let name = self.name(lines);

@@ -11,13 +11,13 @@
 //! | `faults` | the steps of each fault, and its goals |
 //! | `layout` | sites and license sets |
 //! | `world` | the loop, and the callers |
-//! | `scenes` | scripts for rules that need an exact order of messages |
-//! | `tampering` | the mutations |
+//! | `scenarios` | scripts for rules that need an exact order of messages |
+//! | `mutations` | the mutations |
 
 mod faults;
 mod layout;
-mod scenes;
-pub(crate) mod tampering;
+pub(crate) mod mutations;
+mod scenarios;
 mod world;
 
 use std::ops::Range;
@@ -43,11 +43,11 @@ pub fn run_many(seeds: Range<u64>, on_progress: SeedProgressFn<'_>) -> SeedsSumm
 
 pub(crate) fn run(seed: u64, mutation: Option<Mutation>) -> SeedReport {
     let mut event_counts = EventCounts::default();
-    let verdict = scenes::run(seed, mutation).and_then(|()| {
+    let verdict = scenarios::run(seed, mutation).and_then(|()| {
         let case = ServiceCase::of_seed(seed);
         let records = ServiceWorld::new(seed, case, mutation).run()?;
         case.count(&records, &mut event_counts);
-        case.judge(&records)
+        case.check(&records)
     });
     let violation = verdict.err().map(|finding| format!("{SERVICE_PREFIX}{finding}"));
     let violation = violation

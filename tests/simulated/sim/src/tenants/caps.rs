@@ -10,7 +10,7 @@
 //! * The call runs under a failed lease of a site whose backup set is active, and that set has a
 //!   feature of the cap. If the node's next lease inherits the call, this lasts until it has told the leader.
 //!
-//! Both end for a granting node when it receives a later state of the ledger. A call that needs no permits is judged
+//! Both end for a granting node when it receives a later state of the ledger. A call that needs no permits is checked
 //! only against the others of its node.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -185,7 +185,7 @@ impl SimWorld {
         }
         let caps = self.tenants.promises.caps.values();
         let caps = caps.filter(|cap| cap.tenant == tenant && units_under(cap, lines) > 0);
-        for verdict in caps.map(|cap| self.judge_cap(process, cap)).collect::<Vec<_>>() {
+        for verdict in caps.map(|cap| self.check_cap(process, cap)).collect::<Vec<_>>() {
             match verdict {
                 Ok(kind) => self.event_counts.count(kind),
                 Err(violation) => self.record_violation(violation),
@@ -247,7 +247,7 @@ impl SimWorld {
         }
     }
 
-    fn judge_cap(&self, process: ProcessIndex, cap: &Cap) -> Result<&'static str, String> {
+    fn check_cap(&self, process: ProcessIndex, cap: &Cap) -> Result<&'static str, String> {
         let ledger = &self.raft.ledger;
         let known_version = Some(self.processes[process].grantor.synced_version());
         let units = |calls: &[&CallFacts]| -> u64 {

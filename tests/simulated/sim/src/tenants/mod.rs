@@ -8,15 +8,15 @@
 //! | `caps` | the promise of caps, and its two exceptions |
 //! | `supply` | which units a tenant may get, and which it must get |
 //! | `usage` | usage by tenant, and what the vendor learns |
-//! | `scenes` | scripts for rules that random runs are too small to show |
-//! | `tampering` | the mutations |
+//! | `scenarios` | scripts for rules that random runs are too small to show |
+//! | `mutations` | the mutations |
 
 mod calls;
 mod caps;
+pub(crate) mod mutations;
 mod operators;
-pub(crate) mod scenes;
+pub(crate) mod scenarios;
 mod supply;
-pub(crate) mod tampering;
 pub(crate) mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -11,7 +11,7 @@ use leasehold_machines::{MachineLink, NodeRole};
 
 use super::{Testbed, TestbedEvent};
 use crate::event::EngineIndex;
-use crate::service::tampering::on_election;
+use crate::service::mutations::on_election;
 
 /// How long a node takes to stop. That is enough for a commit.
 pub(crate) const STOP_MS: u64 = 20;

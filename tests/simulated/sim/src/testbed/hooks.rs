@@ -12,8 +12,8 @@ use leasehold_machines::ClusterHooks;
 
 use crate::message_mutations::map_view;
 use crate::mutation::Mutation;
-use crate::service::tampering as service_tampering;
-use crate::tenants::tampering;
+use crate::service::mutations as service_mutations;
+use crate::tenants::mutations;
 
 /// The largest log entry that a node accepts, and the largest answer.
 const MAX_ENTRY_BYTES: usize = 3 << 20;
@@ -70,8 +70,8 @@ impl ClusterHooks for TestbedHooks {
             self.traffic.count_hand_over(at_ms / 1_000);
         }
         if is_received && let PeerRequest::Operate(operation) = request {
-            tampering::mutate_requests(self.mutation, ledger, &mut operation.requests);
-            service_tampering::mutate_operation(self.mutation, operation);
+            mutations::mutate_requests(self.mutation, ledger, &mut operation.requests);
+            service_mutations::mutate_operation(self.mutation, operation);
             let is_reclaim =
                 |action: &&AllocationAction| matches!(action, AllocationAction::Reclaim { .. });
             self.traffic.reclaims += operation.actions.iter().filter(is_reclaim).count() as u64;
@@ -80,9 +80,9 @@ impl ClusterHooks for TestbedHooks {
 
     fn on_entry(&mut self, ledger: &Ledger, commands: &mut [Command]) {
         for command in commands.iter_mut() {
-            tampering::mutate_command(self.mutation, ledger, command);
-            service_tampering::mutate_command(self.mutation, command);
-            service_tampering::mutate_suspicion(self.mutation, ledger, command);
+            mutations::mutate_command(self.mutation, ledger, command);
+            service_mutations::mutate_command(self.mutation, command);
+            service_mutations::mutate_suspicion(self.mutation, ledger, command);
         }
         let bytes = encoded_len(&commands);
         self.traffic.commits += 1;
@@ -94,18 +94,18 @@ impl ClusterHooks for TestbedHooks {
     }
 
     fn on_catalog(&mut self, catalog: &mut Catalog) {
-        tampering::mutate_catalog(self.mutation, catalog);
-        service_tampering::mutate_catalog(self.mutation, catalog);
+        mutations::mutate_catalog(self.mutation, catalog);
+        service_mutations::mutate_catalog(self.mutation, catalog);
     }
 
     fn on_view(&self, mut view: NodeView) -> NodeView {
-        tampering::mutate_view(self.mutation, &mut view);
-        service_tampering::mutate_view(self.mutation, &mut view);
+        mutations::mutate_view(self.mutation, &mut view);
+        service_mutations::mutate_view(self.mutation, &mut view);
         view
     }
 
     fn on_response(&mut self, mut response: PeerResponse) -> PeerResponse {
-        service_tampering::mutate_response(self.mutation, &mut response);
+        service_mutations::mutate_response(self.mutation, &mut response);
         // Encoding small answers, too, would take too much time.
         if let Some(view) = response.view()
             && view.allocations.len() + view.removed.len() >= 1_000

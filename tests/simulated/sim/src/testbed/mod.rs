@@ -1,6 +1,6 @@
 //! A [`MemoryCluster`] for simulations whose engines speak the gRPC API.
 //!
-//! A simulation (`crowd`, `service`, `witness`, a scene) makes the calls and injects the faults. It
+//! A simulation (`crowd`, `service`, `history_check`, a scenario) makes the calls and injects the faults. It
 //! calls [`Testbed::next_event`] in a loop.
 //!
 //! | file | contents |

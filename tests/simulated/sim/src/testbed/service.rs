@@ -18,7 +18,7 @@ use leasehold_wire::v1::checkout_answer::Answer;
 use super::wire::{self, CLIENT, EncodeAnswers};
 use super::{MESSAGE_MS, Testbed, TestbedEvent};
 use crate::event::EngineIndex;
-use crate::service::tampering::mutate_items;
+use crate::service::mutations::mutate_items;
 
 /// The result of a request that an engine has sent.
 #[derive(Clone, Debug)]

@@ -1,4 +1,4 @@
-//! Runs the script of a scene on the testbed. One engine makes all calls. It renews each after
+//! Runs the script of a scenario on the testbed. One engine makes all calls. It renews each after
 //! 10 s, and turns to the next node if that fails. It ignores an eviction, as if the denial were
 //! lost.
 
@@ -12,7 +12,7 @@ use leasehold_types::entitlement::LicenseSet;
 use leasehold_wire::v1;
 
 use crate::mutation::Mutation;
-use crate::tenants::tampering::mutated_receipt;
+use crate::tenants::mutations::mutated_receipt;
 use crate::testbed::{CompletedRpc, DriverEvent, NODES, Testbed};
 
 pub(crate) const FEATURE: &str = "asr.tier1";
@@ -24,7 +24,7 @@ pub(crate) const SETTLE_MS: u64 = 4_000;
 /// How many different requests of one client the queue for licenses has room for.
 pub(crate) const QUEUE_KEYS_PER_CLIENT: u64 = 128;
 
-pub(crate) struct SceneStage {
+pub(crate) struct ScenarioStage {
     /// A timer names the call whose renewal is due.
     pub(crate) cluster: Testbed<RpcId>,
     /// By the RPC that began them.
@@ -45,7 +45,7 @@ struct StageCall {
     valid_for_ms: u64,
 }
 
-impl SceneStage {
+impl ScenarioStage {
     /// Node 0 is at the site `east`, and the others are at `west`.
     pub(crate) fn new(mutation: Option<Mutation>, sets: Vec<LicenseSet>) -> Self {
         let mut cluster = Testbed::new(&["east", "west", "west"], sets);
@@ -81,7 +81,7 @@ impl SceneStage {
         self.send_checkout(node, self.checkout_item(tenant, units, wait_ms));
     }
 
-    /// Like [`SceneStage::request`], for a call whose license has lapsed.
+    /// Like [`ScenarioStage::request`], for a call whose license has lapsed.
     pub(crate) fn request_replacement(&mut self, node: NodeIndex, tenant: &str, receipt: Vec<u8>) {
         let item = self.checkout_item(tenant, 1, 0);
         self.send_checkout(node, v1::CheckoutItem { replaced_receipt: receipt.into(), ..item });
@@ -153,7 +153,7 @@ impl SceneStage {
             match event {
                 DriverEvent::Timer(call) => self.renew(call),
                 DriverEvent::RpcCompleted(_, rpc) => self.on_rpc_completed(rpc),
-                DriverEvent::Call(..) => unreachable!("a scene has no license client"),
+                DriverEvent::Call(..) => unreachable!("a scenario has no license client"),
             }
         }
     }

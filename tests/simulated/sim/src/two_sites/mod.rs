@@ -5,10 +5,10 @@
 //! |---|---|
 //! | `mod` | the plan, the operators, and the disk of each node's record |
 //! | `checks` | what must hold for unlimited units and for activations |
-//! | `tampering` | the mutations |
+//! | `mutations` | the mutations |
 
 mod checks;
-mod tampering;
+mod mutations;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -10,7 +10,7 @@ use leasehold_sim::{
 
 /// Every frequent kind of event occurs in this many seeds.
 const DEFAULT_SEEDS: u64 = 300;
-/// Enough for every scene, and for every frequent kind of event with tenants.
+/// Enough for every scenario, and for every frequent kind of event with tenants.
 const TENANT_SEEDS: u64 = 120;
 const DENSE_SEEDS: u64 = 24;
 

@@ -1,13 +1,15 @@
-//! Short runs of the witness simulation, which compares the cluster's numbers with what engines saw.
-//! See `leasehold_sim::witness`.
+//! Short runs of the history check, which compares the cluster's numbers with what engines saw.
+//! See `leasehold_sim::history_check`.
 
-use leasehold_sim::witness::{CountingMutation, FIRST_BURST_SEED, SCENE_KINDS, run, run_many};
+use leasehold_sim::history_check::{
+    CountingMutation, FIRST_BURST_SEED, SCENARIO_KINDS, run, run_many,
+};
 use leasehold_sim::{SeedReport, TO_THE_END};
 
 #[test]
 #[ignore = "computes for long: make system-test"]
 fn each_number_agrees_with_what_engines_saw_or_is_marked_as_unknown() {
-    let summary = run_many(0..2 * SCENE_KINDS, TO_THE_END);
+    let summary = run_many(0..2 * SCENARIO_KINDS, TO_THE_END);
     let failures: Vec<_> = summary.failures.iter().map(SeedReport::describe_failure).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
     for kind in ["callers who went without, exact: true", "lost calls, exact: true", "outages"] {
@@ -29,7 +31,7 @@ fn a_caller_who_asks_again_after_a_grant_is_not_known_to_be_served() {
 
 #[test]
 #[ignore = "computes for long: make system-test"]
-fn the_judge_notices_each_wrong_way_to_count() {
+fn the_checker_notices_each_wrong_way_to_count() {
     for (mutation, finding) in [
         (CountingMutation::HeldBackUnitsInUse, "peak"),
         (CountingMutation::PeaksOfNodesAdded, "peak"),
@@ -42,7 +44,7 @@ fn the_judge_notices_each_wrong_way_to_count() {
         (CountingMutation::EnginesMerged, "holdings"),
     ] {
         let mut violations =
-            (0..2 * SCENE_KINDS).filter_map(|seed| run(seed, Some(mutation)).violation);
+            (0..2 * SCENARIO_KINDS).filter_map(|seed| run(seed, Some(mutation)).violation);
         assert!(
             violations.any(|violation| violation.starts_with(finding)),
             "{mutation:?} survived"
@@ -53,7 +55,7 @@ fn the_judge_notices_each_wrong_way_to_count() {
 #[test]
 #[ignore = "computes for long: make system-test"]
 fn a_burst_set_bills_what_engines_use_above_the_bought_units() {
-    let summary = run_many(FIRST_BURST_SEED..FIRST_BURST_SEED + SCENE_KINDS, TO_THE_END);
+    let summary = run_many(FIRST_BURST_SEED..FIRST_BURST_SEED + SCENARIO_KINDS, TO_THE_END);
     assert_eq!(summary.failures.first().map(SeedReport::describe_failure), None);
     assert!(summary.event_counts.get("burst in Rush: billed") > 0);
 }

@@ -1,5 +1,5 @@
-//! Scripted scenes for rules of tenants that need many tenants, a full queue or exact
-//! numbers. They count what an engine gets, if a rule shows there. The seed selects a scene and its
+//! Scripted scenarios for rules of tenants that need many tenants, a full queue or exact
+//! numbers. They count what an engine gets, if a rule shows there. The seed selects a scenario and its
 //! `size`, which is the cap or the reservation.
 //!
 //! The ledger divides pools inside `apply`, where no message can be changed. So the mutations of
@@ -11,23 +11,23 @@ use leasehold_ledger::testing::fixture::{backup_for, unit_count};
 use leasehold_machines::commands::{parse, production_set};
 use leasehold_types::entitlement::LicenseSet;
 
-use super::{FIRST_TENANT_SEED, tampering};
+use super::{FIRST_TENANT_SEED, mutations};
 use crate::event_counts::EventCounts;
 use crate::mutation::Mutation;
 use crate::plan::FIRST_DENSE_SEED;
 use crate::rng::SeededRng;
-use crate::testbed::stage::{FEATURE, QUEUE_KEYS_PER_CLIENT, SETTLE_MS, SceneStage};
+use crate::testbed::stage::{FEATURE, QUEUE_KEYS_PER_CLIENT, SETTLE_MS, ScenarioStage};
 
 /// The beginning of each violation.
-pub(crate) const SCENE_PREFIX: &str = "scene: ";
+pub(crate) const SCENARIO_PREFIX: &str = "scenario: ";
 /// A tenant without rules of its own.
 const OTHERS: &str = "default";
 /// A draw from the reserve takes less than this, and a recall takes more.
 const ROUND_TRIP_MS: u64 = 25;
 
-type SceneScript = fn(Option<Mutation>, u64) -> Result<(), String>;
+type ScenarioScript = fn(Option<Mutation>, u64) -> Result<(), String>;
 
-const SCENES: [SceneScript; 19] = [
+const SCENARIOS: [ScenarioScript; 19] = [
     many_idle_tenants,
     full_tenant,
     small_cap,
@@ -49,27 +49,27 @@ const SCENES: [SceneScript; 19] = [
     free_shared_units,
 ];
 
-/// Runs the scene of a seed, if it has tenants. Returns the first broken rule.
+/// Runs the scenario of a seed, if it has tenants. Returns the first broken rule.
 pub(crate) fn run(
     seed: u64,
     mutation: Option<Mutation>,
     event_counts: &mut EventCounts,
 ) -> Option<String> {
     let number = usize::try_from(seed.checked_sub(FIRST_TENANT_SEED)?).ok()?;
-    let round = number / SCENES.len();
-    // Scenes have no random faults, so the quick seeds play each only once with each of three sizes.
+    let round = number / SCENARIOS.len();
+    // Scenarios have no random faults, so the quick seeds play each only once with each of three sizes.
     let size = if seed - FIRST_TENANT_SEED < FIRST_DENSE_SEED {
         *[5, 2, 12].get(round)?
     } else {
         SeededRng::new(seed).between(2, 20)
     };
-    event_counts.count("scene played");
-    let violation = SCENES[number % SCENES.len()](mutation, size).err()?;
-    Some(format!("{SCENE_PREFIX}{violation}"))
+    event_counts.count("scenario played");
+    let violation = SCENARIOS[number % SCENARIOS.len()](mutation, size).err()?;
+    Some(format!("{SCENARIO_PREFIX}{violation}"))
 }
 
 fn many_idle_tenants(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
-    let mut stage = SceneStage::new(mutation, vec![floating("main", 1_000)]);
+    let mut stage = ScenarioStage::new(mutation, vec![floating("main", 1_000)]);
     let names: Vec<String> = (0..300).map(|number| format!("tenant-{number}")).collect();
     stage.set_policy(names.iter().map(|name| (name.as_str(), capped(size))));
     names.iter().for_each(|name| stage.request(0, name, 1, 0));
@@ -78,7 +78,7 @@ fn many_idle_tenants(mutation: Option<Mutation>, size: u64) -> Result<(), String
 }
 
 fn full_tenant(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
-    let mut stage = SceneStage::new(mutation, vec![floating("main", 3 * size)]);
+    let mut stage = ScenarioStage::new(mutation, vec![floating("main", 3 * size)]);
     stage.set_policy([("acme", capped(size))]);
     stage.begin_calls(0, "acme", size);
     (0..5 * size).for_each(|_| stage.request(0, "acme", 1, 10_000));
@@ -101,7 +101,7 @@ fn small_cap(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
 }
 
 fn isolated_site(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
-    let mut stage = SceneStage::new(mutation, vec![autonomous(3 * size)]);
+    let mut stage = ScenarioStage::new(mutation, vec![autonomous(3 * size)]);
     stage.set_policy([("acme", capped(size))]);
     stage.begin_calls(0, "acme", size);
     stage.end_calls("acme", 1);
@@ -115,7 +115,7 @@ fn isolated_site(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
 
 fn backup_set(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
     let backup = backup_for("east", floating("backup", 3 * size));
-    let mut stage = SceneStage::new(mutation, vec![autonomous(3 * size), backup]);
+    let mut stage = ScenarioStage::new(mutation, vec![autonomous(3 * size), backup]);
     stage.set_policy([("acme", capped(size))]);
     stage.begin_calls(0, "acme", size);
     stage.cluster.power_off(0);
@@ -127,7 +127,7 @@ fn backup_set(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
 
 fn two_sets(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
     let sets = vec![floating("main", 2 * size), floating("second", 2 * size)];
-    let mut stage = SceneStage::new(mutation, sets);
+    let mut stage = ScenarioStage::new(mutation, sets);
     let times = if mutation == Some(Mutation::ReservedInEachSet) { 2 } else { 1 };
     stage.set_policy([("acme", reserved(times * size))]);
     stage.begin_calls(0, "acme", size);
@@ -136,7 +136,7 @@ fn two_sets(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
 }
 
 fn renamed_set(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
-    let mut stage = SceneStage::new(mutation, vec![floating("main", 2 * size)]);
+    let mut stage = ScenarioStage::new(mutation, vec![floating("main", 2 * size)]);
     stage.set_policy([("acme", reserved(size))]);
     stage.cluster.install(vec![floating("renewed", 2 * size)]);
     if mutation == Some(Mutation::ReservationEndsWithSet) {
@@ -148,7 +148,7 @@ fn renamed_set(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
 }
 
 fn reservation_in_full_pool(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
-    let mut stage = SceneStage::new(mutation, vec![floating("main", 3 * size)]);
+    let mut stage = ScenarioStage::new(mutation, vec![floating("main", 3 * size)]);
     stage.begin_calls(0, OTHERS, 3 * size);
     if mutation == Some(Mutation::PartsHaveOwnReserves) {
         stage.cluster.install(vec![floating("main", 4 * size)]);
@@ -164,7 +164,7 @@ fn reservation_in_full_pool(mutation: Option<Mutation>, size: u64) -> Result<(),
 }
 
 fn small_entitlement(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
-    let mut stage = SceneStage::new(mutation, vec![floating("main", 8 * size)]);
+    let mut stage = ScenarioStage::new(mutation, vec![floating("main", 8 * size)]);
     stage.set_policy([("acme", reserved(6 * size)), ("bank", reserved(2 * size))]);
     stage.cluster.install(vec![floating("main", 4 * size)]);
     if mutation == Some(Mutation::FirstReservationWins) {
@@ -177,7 +177,7 @@ fn small_entitlement(mutation: Option<Mutation>, size: u64) -> Result<(), String
 
 fn full_queue(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
     let shared = 2 * QUEUE_KEYS_PER_CLIENT;
-    let mut stage = SceneStage::new(mutation, vec![floating("main", shared + size)]);
+    let mut stage = ScenarioStage::new(mutation, vec![floating("main", shared + size)]);
     stage.set_policy([("acme", reserved(size))]);
     stage.request(1, OTHERS, shared, 0);
     stage.wait(1_000);
@@ -188,7 +188,8 @@ fn full_queue(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
 }
 
 fn borrowed_units(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
-    let mut stage = SceneStage::new(mutation, vec![autonomous(size), floating("main", 2 * size)]);
+    let mut stage =
+        ScenarioStage::new(mutation, vec![autonomous(size), floating("main", 2 * size)]);
     stage.set_policy([("acme", reserved(size)), ("bank", unlimited())]);
     stage.begin_calls(1, OTHERS, size);
     stage.begin_calls(0, "bank", size);
@@ -214,11 +215,11 @@ fn new_cap(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
 
 /// The operator waits for the confirmation, and a partition heals meanwhile.
 fn unconfirmed_cap(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
-    let mut stage = SceneStage::new(mutation, vec![autonomous(3 * size)]);
+    let mut stage = ScenarioStage::new(mutation, vec![autonomous(3 * size)]);
     stage.cluster.set_isolated(0, true);
     stage.set_policy([("acme", capped(size))]);
     if mutation == Some(Mutation::PolicyConfirmedEarly) {
-        let confirmations = tampering::forged_confirmations(stage.cluster.ledger());
+        let confirmations = mutations::forged_confirmations(stage.cluster.ledger());
         stage.cluster.propose(confirmations);
     }
     stage.wait(1_000);
@@ -236,7 +237,7 @@ fn dead_node(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
     stage.cluster.power_off(0);
     stage.wait(15_000);
     if mutation == Some(Mutation::PermitsNotFrozen) {
-        let release = tampering::early_permit_release(stage.cluster.ledger());
+        let release = mutations::early_permit_release(stage.cluster.ledger());
         stage.cluster.propose(Vec::from_iter(release));
     }
     stage.wait(1_000);
@@ -271,7 +272,7 @@ fn age_after_move(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
 }
 
 fn lost_eviction(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
-    let mut stage = SceneStage::new(mutation, vec![floating("main", size)]);
+    let mut stage = ScenarioStage::new(mutation, vec![floating("main", size)]);
     stage.set_policy([("acme", TenantRules { max_duration_s: Some(5), ..unlimited() })]);
     stage.begin_calls(0, "acme", size);
     stage.wait(15_000);
@@ -292,7 +293,7 @@ fn waiting_at_cap(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
 }
 
 fn free_shared_units(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
-    let mut stage = SceneStage::new(mutation, vec![autonomous(size), floating("main", 100)]);
+    let mut stage = ScenarioStage::new(mutation, vec![autonomous(size), floating("main", 100)]);
     stage.begin_calls(0, OTHERS, size);
     stage.set_policy([("acme", reserved(size))]);
     stage.cluster.power_off(0);
@@ -302,15 +303,15 @@ fn free_shared_units(mutation: Option<Mutation>, size: u64) -> Result<(), String
 }
 
 /// A cluster with plenty of licenses, where the tenant `acme` has calls at node 0.
-fn stage_with_calls(mutation: Option<Mutation>, rules: TenantRules, calls: u64) -> SceneStage {
-    let mut stage = SceneStage::new(mutation, vec![floating("main", 1_000)]);
+fn stage_with_calls(mutation: Option<Mutation>, rules: TenantRules, calls: u64) -> ScenarioStage {
+    let mut stage = ScenarioStage::new(mutation, vec![floating("main", 1_000)]);
     stage.set_policy([("acme", rules)]);
     stage.begin_calls(0, "acme", calls);
     stage
 }
 
 /// While no shared unit is free, a tenant gets exactly its reserved ones.
-fn require_reserved(stage: &mut SceneStage, tenant: &str, units: u64) -> Result<(), String> {
+fn require_reserved(stage: &mut ScenarioStage, tenant: &str, units: u64) -> Result<(), String> {
     let granted = stage.begin_calls(1, tenant, units + 1);
     stage.require("calls on reserved units", granted, units)
 }

@@ -14,8 +14,8 @@ use leasehold_messages::activity::{
 };
 
 use super::CountingMutation;
-use super::scenes::MINUTE_MS;
-use super::world::WitnessCluster;
+use super::scenarios::MINUTE_MS;
+use super::world::HistoryCluster;
 use crate::rng::SeededRng;
 use crate::testbed::engine_address;
 
@@ -46,7 +46,7 @@ impl ClusterReports {
     }
 
     /// Polls the nodes and records, if there is a leader.
-    pub(super) fn record(&mut self, cluster: &mut WitnessCluster, rng: &mut SeededRng) {
+    pub(super) fn record(&mut self, cluster: &mut HistoryCluster, rng: &mut SeededRng) {
         let Some(term) = cluster.term() else { return };
         let now = cluster.now();
         let unix_ms = now.wall_ms.cast_unsigned();
@@ -94,7 +94,7 @@ impl ClusterReports {
     }
 
     /// Reads the holders and the denials of all nodes that answer.
-    pub(super) fn survey(&mut self, cluster: &WitnessCluster) {
+    pub(super) fn survey(&mut self, cluster: &HistoryCluster) {
         let mut holders = BTreeMap::new();
         // Otherwise `leasehold who` warns that calls may be missing.
         let mut is_complete = true;
@@ -103,7 +103,7 @@ impl ClusterReports {
             let Some(grantor) = node.grantor.as_ref().filter(|_| node.is_connected()) else {
                 continue;
             };
-            // The calls of these engines fit on one page. Their ages are not judged here.
+            // The calls of these engines fit on one page. Their ages are not checked here.
             let page = grantor.read_checkout_page(cluster.now_at(machine).steady, 0);
             is_complete &= !cluster.ledger().may_have_unlisted_calls(node.id, page.epoch);
             is_complete &= !page.has_moving_calls;
@@ -129,7 +129,7 @@ impl ClusterReports {
         }
     }
 
-    fn mutate_page(&self, cluster: &mut WitnessCluster, node: NodeId, page: &mut ActivityPage) {
+    fn mutate_page(&self, cluster: &mut HistoryCluster, node: NodeId, page: &mut ActivityPage) {
         let Some(mutation) = self.mutation else { return };
         let mut peaks: BTreeMap<PoolId, u64> = BTreeMap::new();
         for (_, activity) in &mut page.entries {
@@ -173,7 +173,7 @@ impl ClusterReports {
     }
 }
 
-fn held_back_units(cluster: &mut WitnessCluster, node: NodeId) -> Option<u64> {
+fn held_back_units(cluster: &mut HistoryCluster, node: NodeId) -> Option<u64> {
     let machine = cluster.connected_machine(node)?;
     cluster.at_machine(machine, |grantor, _| grantor.status().replaced_lines as u64)
 }

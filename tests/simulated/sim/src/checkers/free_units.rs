@@ -60,9 +60,9 @@ impl SimWorld {
         is_first: bool,
     ) {
         let is_ready = self.ready_since(machine).is_some();
-        let free = &mut self.judge.free;
+        let free = &mut self.notes.free;
         free.granted_at.insert(receipt.checkout, (is_first && is_ready).then_some(machine));
-        for FeatureUnits { feature, units } in &self.judge.requested[&receipt.checkout] {
+        for FeatureUnits { feature, units } in &self.notes.requested[&receipt.checkout] {
             for (_, levels) in free.since.iter_mut().filter(|(key, _)| key.1 == *feature) {
                 levels.truncate(levels.len().saturating_sub((*units).try_into().unwrap_or(0)));
             }
@@ -76,22 +76,22 @@ impl SimWorld {
     }
 
     pub(crate) fn note_ended_call(&mut self, call: &LicensedCall) {
-        self.judge.free.licensed_until.insert(call.content.checkout, call.valid_until_true);
+        self.notes.free.licensed_until.insert(call.content.checkout, call.valid_until_true);
     }
 
     /// Call this when an engine learns that a machine has accepted its check-in.
     pub(crate) fn note_checkin(&mut self, rpc: &EngineRpc, receipt: &[u8]) {
         let machine = rpc.machine;
         let Ok(receipt) = self.receipt_keys.open(receipt) else { return };
-        let Some(granted_at) = self.judge.free.granted_at.remove(&receipt.checkout) else { return };
-        let licensed_until = self.judge.free.licensed_until.remove(&receipt.checkout);
+        let Some(granted_at) = self.notes.free.granted_at.remove(&receipt.checkout) else { return };
+        let licensed_until = self.notes.free.licensed_until.remove(&receipt.checkout);
         if licensed_until.is_none_or(|until| until <= self.now)
             || receipt.node != self.machines[machine].node
             || self.was_renewed_elsewhere(receipt.checkout, machine)
         {
             return;
         }
-        let has_old_terms = self.judge.terms_changed_at + self.license_time() / 2 <= self.now;
+        let has_old_terms = self.notes.terms_changed_at + self.license_time() / 2 <= self.now;
         let is_free = granted_at == Some(machine) && has_old_terms;
         // Until its next heartbeat fails, a node may give a unit to a caller who waited at another one.
         let is_isolated = self.plan.loses_site
@@ -103,12 +103,12 @@ impl SimWorld {
             let Some(set) = ledger.sets().get(&spec.set) else { continue };
             // Another call may have got the units before this answer arrived. A reduction takes them, too.
             if !is_for_site(set, site)
-                || self.judge.free.taken_at.get(&spec.feature) >= Some(&rpc.sent_at)
-                || spec.entitled.get() < self.judge.most_units[&line.pool.whole()]
+                || self.notes.free.taken_at.get(&spec.feature) >= Some(&rpc.sent_at)
+                || spec.entitled.get() < self.notes.most_units[&line.pool.whole()]
             {
                 continue;
             }
-            let free = &mut self.judge.free;
+            let free = &mut self.notes.free;
             if is_free {
                 let levels = free.since.entry((site.clone(), spec.feature.clone())).or_default();
                 levels.extend((0..line.units.get()).map(|_| self.now));
@@ -130,7 +130,7 @@ impl SimWorld {
             pool.spec
                 .entitled
                 .get()
-                .saturating_sub(self.judge.free.given.get(id).copied().unwrap_or(0))
+                .saturating_sub(self.notes.free.given.get(id).copied().unwrap_or(0))
         });
         unused.sum()
     }

@@ -1,5 +1,5 @@
-//! Scripted scenes about who gets a unit next. The cluster has a single one, which a call
-//! at node 0 uses. The seed selects a scene, and when it begins between two heartbeats.
+//! Scripted scenarios about who gets a unit next. The cluster has a single one, which a call
+//! at node 0 uses. The seed selects a scenario, and when it begins between two heartbeats.
 
 use leasehold_client::state_machine::RpcItems;
 use leasehold_ledger::time::Timings;
@@ -7,9 +7,9 @@ use leasehold_machines::commands::production_set;
 use leasehold_messages::ResponseTicket;
 use leasehold_wire::v1;
 
-use super::tampering::{forged_list, forged_unfreeze};
+use super::mutations::{forged_list, forged_unfreeze};
 use crate::mutation::Mutation;
-use crate::testbed::stage::{FEATURE, SceneStage};
+use crate::testbed::stage::{FEATURE, ScenarioStage};
 
 const TENANT: &str = "default";
 /// After this time, all nodes know that the lease of a dead one has ended.
@@ -22,9 +22,9 @@ const PHASE_STEP_MS: u64 = 137;
 const UNKNOWN_TICKET: ResponseTicket = 0;
 
 /// The second argument is the receipt of the call.
-type ServiceScript = fn(&mut SceneStage, Vec<u8>) -> Result<(), String>;
+type ServiceScript = fn(&mut ScenarioStage, Vec<u8>) -> Result<(), String>;
 
-const SCENES: [ServiceScript; 7] = [
+const SCENARIOS: [ServiceScript; 7] = [
     listed_call,
     repeated_checkin,
     delayed_checkin,
@@ -35,17 +35,17 @@ const SCENES: [ServiceScript; 7] = [
 ];
 
 pub(super) fn run(seed: u64, mutation: Option<Mutation>) -> Result<(), String> {
-    let script = SCENES[usize::try_from(seed).unwrap_or(0) % SCENES.len()];
+    let script = SCENARIOS[usize::try_from(seed).unwrap_or(0) % SCENARIOS.len()];
     let set = production_set("main", [(FEATURE, 1)]);
-    let mut stage = SceneStage::new(mutation, vec![set]);
-    stage.wait(seed / SCENES.len() as u64 * PHASE_STEP_MS % Timings::default().heartbeat_ms);
+    let mut stage = ScenarioStage::new(mutation, vec![set]);
+    stage.wait(seed / SCENARIOS.len() as u64 * PHASE_STEP_MS % Timings::default().heartbeat_ms);
     stage.begin_calls(0, TENANT, 1);
     let receipt = stage.take_receipt().ok_or("the first call was denied")?;
     script(&mut stage, receipt)
 }
 
 /// After a planned stop, a plain check-in frees the unit, as engines of all releases send it.
-fn listed_call(stage: &mut SceneStage, receipt: Vec<u8>) -> Result<(), String> {
+fn listed_call(stage: &mut ScenarioStage, receipt: Vec<u8>) -> Result<(), String> {
     stage.cluster.stop(0);
     stage.wait(STEP_MS);
     let granted = check_in_and_call(stage, receipt);
@@ -53,18 +53,18 @@ fn listed_call(stage: &mut SceneStage, receipt: Vec<u8>) -> Result<(), String> {
 }
 
 /// The answer to the first check-in was lost, and the retry reaches another node.
-fn repeated_checkin(stage: &mut SceneStage, receipt: Vec<u8>) -> Result<(), String> {
+fn repeated_checkin(stage: &mut ScenarioStage, receipt: Vec<u8>) -> Result<(), String> {
     late_checkin(stage, receipt, &[Mutation::AnyCheckinFrees])
 }
 
 /// The retry has reached node 0, and the first attempt arrives late at another node.
-fn delayed_checkin(stage: &mut SceneStage, receipt: Vec<u8>) -> Result<(), String> {
+fn delayed_checkin(stage: &mut ScenarioStage, receipt: Vec<u8>) -> Result<(), String> {
     late_checkin(stage, receipt, &[Mutation::AnyCheckinFrees, Mutation::FirstCheckinFrees])
 }
 
 /// Under the mutations in `trusting`, the cluster takes this check-in as a proof.
 fn late_checkin(
-    stage: &mut SceneStage,
+    stage: &mut ScenarioStage,
     receipt: Vec<u8>,
     trusting: &[Mutation],
 ) -> Result<(), String> {
@@ -77,7 +77,7 @@ fn late_checkin(
 }
 
 /// A late renewal of the ended call moves the unit of the running one.
-fn delayed_renewal(stage: &mut SceneStage, receipt: Vec<u8>) -> Result<(), String> {
+fn delayed_renewal(stage: &mut ScenarioStage, receipt: Vec<u8>) -> Result<(), String> {
     grant_again_and_die(stage, &receipt)?;
     let item = v1::RenewItem { receipt: receipt.clone().into(), age_ms: 1, ..Default::default() };
     stage.send(1, 0, RpcItems::Renew(vec![item]));
@@ -87,7 +87,7 @@ fn delayed_renewal(stage: &mut SceneStage, receipt: Vec<u8>) -> Result<(), Strin
 }
 
 /// After an outage, new callers ask ten times as often as the lapsed call, which still gets the unit.
-fn lapsed_call(stage: &mut SceneStage, receipt: Vec<u8>) -> Result<(), String> {
+fn lapsed_call(stage: &mut ScenarioStage, receipt: Vec<u8>) -> Result<(), String> {
     stage.cluster.kill(0);
     stage.cluster.set_isolated(1, true);
     stage.wait(45_000);
@@ -104,7 +104,7 @@ fn lapsed_call(stage: &mut SceneStage, receipt: Vec<u8>) -> Result<(), String> {
 }
 
 /// A caller who has waited for long at another node goes before one who has just come to node 0.
-fn longest_waiter(stage: &mut SceneStage, receipt: Vec<u8>) -> Result<(), String> {
+fn longest_waiter(stage: &mut ScenarioStage, receipt: Vec<u8>) -> Result<(), String> {
     stage.request(1, "patient", 1, 10_000);
     stage.wait(5_000);
     stage.request(0, TENANT, 1, 5_000);
@@ -117,7 +117,7 @@ fn longest_waiter(stage: &mut SceneStage, receipt: Vec<u8>) -> Result<(), String
 
 /// After an outage, node 0 renews the call, and then gets a late request to hand it over to node 1. That
 /// node's lease ended 8 s earlier, so a wait that counts from there ends while the call still runs.
-fn delayed_hand_over(stage: &mut SceneStage, receipt: Vec<u8>) -> Result<(), String> {
+fn delayed_hand_over(stage: &mut ScenarioStage, receipt: Vec<u8>) -> Result<(), String> {
     stage.cluster.kill(1);
     stage.cluster.set_isolated(0, true);
     stage.wait(15_000);
@@ -143,7 +143,7 @@ fn delayed_hand_over(stage: &mut SceneStage, receipt: Vec<u8>) -> Result<(), Str
 }
 
 /// The call ends, and node 0 grants its unit to another one, which runs without a renewal.
-fn grant_again_and_die(stage: &mut SceneStage, receipt: &[u8]) -> Result<(), String> {
+fn grant_again_and_die(stage: &mut ScenarioStage, receipt: &[u8]) -> Result<(), String> {
     stage.check_in(0, receipt.to_vec());
     stage.begin_calls(0, TENANT, 1);
     stage.take_receipt().ok_or("the second call was denied")?;
@@ -153,7 +153,7 @@ fn grant_again_and_die(stage: &mut SceneStage, receipt: &[u8]) -> Result<(), Str
 }
 
 /// Checks in at node 1, and returns how many units a new caller gets there.
-fn check_in_and_call(stage: &mut SceneStage, receipt: Vec<u8>) -> u64 {
+fn check_in_and_call(stage: &mut ScenarioStage, receipt: Vec<u8>) -> u64 {
     stage.check_in(1, receipt);
     stage.wait(STEP_MS);
     stage.begin_calls(1, TENANT, 1)

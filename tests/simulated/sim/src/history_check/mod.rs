@@ -1,36 +1,36 @@
-//! An independent witness for the numbers that operators see. Engines note what happened to each
-//! caller, and a judge compares that with the history, the denials and the holders that the cluster
+//! An independent check of the numbers that operators see. Engines note what happened to each
+//! caller, and a checker compares that with the history, the denials and the holders that the cluster
 //! reports. Half of the engines run the SDK, and the others ask node after node.
 //!
-//! A run has several *scenes* of four minutes. Each has one disturbance, and then time to settle.
+//! A run has several *scenarios* of four minutes. Each has one disturbance, and then time to settle.
 //!
 //! | file | contents |
 //! |---|---|
-//! | `scenes` | the licenses and the disturbances that follow from a seed |
+//! | `scenarios` | the licenses and the disturbances that follow from a seed |
 //! | `world` | the loop, and the callers |
-//! | `testimony` | what the engines saw |
+//! | `observations` | what the engines saw |
 //! | `reports` | what the cluster says, from the real recorder |
-//! | `judge` | the comparison |
+//! | `checker` | the comparison |
 //! | `burst` | the same for the bill of a burst set |
 
 mod burst;
-mod judge;
+mod checker;
+mod observations;
 mod reports;
-mod scenes;
-mod testimony;
+mod scenarios;
 mod world;
 
 use std::ops::Range;
 
-pub use scenes::SCENE_KINDS;
-use world::WitnessWorld;
+pub use scenarios::SCENARIO_KINDS;
+use world::HistoryWorld;
 
 use crate::runner::{SeedProgressFn, SeedReport, SeedsSummary, run_each};
 
 /// From this seed on, the cluster has a burst set.
 pub const FIRST_BURST_SEED: u64 = 1_000_000_000;
 
-/// A wrong way to count, which the judge must notice. It changes what the nodes report.
+/// A wrong way to count, which the checker must notice. It changes what the nodes report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CountingMutation {
     /// Units that a node only holds back for safety count as in use.
@@ -54,8 +54,14 @@ pub enum CountingMutation {
 /// Runs one seed.
 #[must_use]
 pub fn run(seed: u64, mutation: Option<CountingMutation>) -> SeedReport {
-    let (violation, event_counts) = WitnessWorld::new(seed, mutation).run();
-    SeedReport { seed, option: Some("--witness"), violation, event_counts, ..SeedReport::default() }
+    let (violation, event_counts) = HistoryWorld::new(seed, mutation).run();
+    SeedReport {
+        seed,
+        option: Some("--history-check"),
+        violation,
+        event_counts,
+        ..SeedReport::default()
+    }
 }
 
 /// Runs a range of seeds on all cores.

@@ -108,14 +108,14 @@ impl SimWorld {
             since,
             own_units_since,
             obstacle,
-            free_units_since: self.judge.free.since(site, self.asked_for(call)),
+            free_units_since: self.notes.free.since(site, self.asked_for(call)),
         })
     }
 
     /// The machine that has last renewed the call, and those to which a renewal without an answer may
     /// have moved it.
     fn possible_holders(&self, call: &LicensedCall) -> Vec<MachineIndex> {
-        let arrivals = self.judge.arrivals.get(&call.content.checkout).into_iter().flatten();
+        let arrivals = self.notes.arrivals.get(&call.content.checkout).into_iter().flatten();
         let may_have_moved_from = call.renewed_at.saturating_sub(self.move_margin());
         let asked = arrivals.filter(|(_, arrival)| arrival.at >= may_have_moved_from);
         asked.map(|(machine, _)| *machine).chain([call.machine]).collect()
@@ -172,7 +172,7 @@ impl SimWorld {
         let has_just_started =
             holder.health.started_at + self.license_time() + self.move_margin() > call.renewed_at;
         self.sets_of(&call.content).any(|(name, set)| {
-            self.judge.longest_autonomy_ms.get(name) == Some(&UNLIMITED_AUTONOMY_MS)
+            self.notes.longest_autonomy_ms.get(name) == Some(&UNLIMITED_AUTONOMY_MS)
                 && holder.health.silent_since.is_none()
                 && ((set.kind == SetKind::Backup && holder.site != to.site)
                     || (holder.health.started_at > 0 && has_just_started))
@@ -182,7 +182,7 @@ impl SimWorld {
     /// Whether the call's node has failed, and a delayed renewal may have taken units of that node.
     fn may_have_lost_units(&self, call: &LicensedCall) -> bool {
         let has_failed = !self.was_ready_since(call.machine, call.renewed_at);
-        let delayed_at = self.judge.delayed_renewal_at.get(&call.content.node);
+        let delayed_at = self.notes.delayed_renewal_at.get(&call.content.node);
         has_failed && delayed_at.is_some_and(|at| *at >= call.renewed_at)
     }
 
@@ -194,7 +194,7 @@ impl SimWorld {
             if set.home.as_ref() == Some(&host.site) { set.autonomy_ms } else { 0 }
         };
         let autonomy_ms = self.sets_of(&call.content).map(at_home).min()?;
-        let knows_terms = self.judge.terms_changed_at + NOTICE_TIME <= health.last_ready_at?;
+        let knows_terms = self.notes.terms_changed_at + NOTICE_TIME <= health.last_ready_at?;
         let is_undisturbed = !host.is_removed
             && health
                 .replaced_at
@@ -212,7 +212,7 @@ impl SimWorld {
         if machine != call.machine || !knows_terms || !is_undisturbed || !lasts {
             return None;
         }
-        let arrivals = self.judge.arrivals.get(&call.content.checkout).into_iter().flatten();
+        let arrivals = self.notes.arrivals.get(&call.content.checkout).into_iter().flatten();
         let may_have_moved_from = call.renewed_at.saturating_sub(self.move_margin());
         let may_be_moving = arrivals
             .filter(|(other, _)| **other != machine)
@@ -255,7 +255,7 @@ impl SimWorld {
 
     /// The units in the request that was granted. A careless engine asks for more than it means to.
     fn asked_for(&self, call: &LicensedCall) -> &[FeatureUnits] {
-        &self.judge.requested[&call.content.checkout]
+        &self.notes.requested[&call.content.checkout]
     }
 
     fn sets_of(&self, receipt: &Receipt) -> impl Iterator<Item = (&SetName, &SetRecord)> {
@@ -268,7 +268,7 @@ impl SimWorld {
 
     fn longest_autonomy_ms(&self, receipt: &Receipt) -> u64 {
         let autonomies =
-            self.sets_of(receipt).map(|(name, _)| self.judge.longest_autonomy_ms[name]);
+            self.sets_of(receipt).map(|(name, _)| self.notes.longest_autonomy_ms[name]);
         autonomies.max().unwrap_or(0)
     }
 

@@ -1,4 +1,4 @@
-//! What the engines saw, and the grants that a scene kept from them, in true time. Nothing here comes
+//! What the engines saw, and the grants that a scenario kept from them, in true time. Nothing here comes
 //! from a node's reports. Each call needs one unit.
 
 use std::ops::{Range, RangeInclusive};
@@ -8,14 +8,14 @@ use leasehold_messages::activity::CallFailure;
 use crate::event::EngineIndex;
 
 #[derive(Debug, Default)]
-pub(super) struct Testimony {
+pub(super) struct Observations {
     pub(super) licenses: Vec<LicenseUse>,
     pub(super) failures: Vec<FailedCall>,
     /// When a node granted a checkout, or denied it only because no unit was free.
     pub(super) served_at_ms: Vec<u64>,
     /// When an engine got a grant while its requests to some node were lost.
     pub(super) grants_during_cuts: Vec<(EngineIndex, u64)>,
-    /// When a scene kept a grant from reaching an engine.
+    /// When a scenario kept a grant from reaching an engine.
     pub(super) lost_grants: Vec<(EngineIndex, u64)>,
 }
 
@@ -57,7 +57,7 @@ impl LicenseUse {
     }
 }
 
-impl Testimony {
+impl Observations {
     pub(super) fn use_in(&self, span_ms: &Range<u64>) -> TrueUse {
         let (min_peak, min_unit_s) = self.peak_and_unit_s(span_ms, LicenseUse::used_ms);
         let (max_peak, max_unit_s) = self.peak_and_unit_s(span_ms, LicenseUse::held_ms);

@@ -1,5 +1,5 @@
 //! Guarantee 2: a running call keeps its license, except in the cases that the guarantee lists. This
-//! judges whole calls. A node may deny any single renewal, as long as the call survives.
+//! checks whole calls. A node may deny any single renewal, as long as the call survives.
 //!
 //! `chances` collects the facts about a lost call, and [`LostCall::verdict`] weighs them.
 
@@ -118,7 +118,7 @@ pub(super) struct LostCall {
     /// How long a move may take with the network and the disks of this run.
     pub(super) move_time: TrueTime,
     /// Whether the run has one fault at a time, and keeps its quorum. Then the timings leave enough
-    /// time, and the judge grants no margin.
+    /// time, and the checker grants no margin.
     pub(super) is_single_fault: bool,
     pub(super) has_autonomy: bool,
     /// Whether the leader has changed since the last renewal, with syncs of a second.
@@ -206,8 +206,8 @@ impl SimWorld {
         }
     }
 
-    /// Judges the call of an engine whose license has just ended.
-    pub(crate) fn judge_lost_call(&mut self, engine: EngineIndex, cause: LapseCause) {
+    /// Checks the call of an engine whose license has just ended.
+    pub(crate) fn check_lost_call(&mut self, engine: EngineIndex, cause: LapseCause) {
         self.update_health();
         let EngineStage::Licensed(call) = &self.engines[engine].stage else { return };
         let lost = self.describe_lost_call(engine, call, cause);

@@ -34,7 +34,7 @@ impl SimWorld {
         let ledger = &self.raft.ledger;
         for (id, Pool { spec, .. }) in ledger.pools() {
             if ledger.sets().get(&spec.set).is_some_and(|set| is_for_site(set, site))
-                && self.judge.longest_autonomy_ms[&spec.set] != UNLIMITED_AUTONOMY_MS
+                && self.notes.longest_autonomy_ms[&spec.set] != UNLIMITED_AUTONOMY_MS
             {
                 *promised.entry(spec.feature.clone()).or_default() +=
                     spec.entitled.get().saturating_sub(self.units_of_calls(*id));
@@ -55,7 +55,7 @@ impl SimWorld {
         let is_standby = *site == self.entitlements.site(1);
         for Pool { spec, .. } in self.raft.ledger.pools().values() {
             let backup = if is_standby { self.unused_backup_units(&spec.feature) } else { 0 };
-            let kept = core.iter().map(|machine| self.judge.free.kept_at(*machine, &spec.feature));
+            let kept = core.iter().map(|machine| self.notes.free.kept_at(*machine, &spec.feature));
             let units = kept.fold(backup.div_ceil(core.len() as u64), u64::max);
             promised.insert(spec.feature.clone(), units);
         }

@@ -25,7 +25,7 @@ impl SimWorld {
             }
         }
         let violation = in_use.into_iter().find_map(|(feature, used)| {
-            let pools = self.judge.most_units.iter();
+            let pools = self.notes.most_units.iter();
             let of_feature = pools.filter(|(pool, _)| self.feature_of(**pool) == Some(feature));
             let entitled: u64 = of_feature.map(|(_, units)| units).sum();
             (used > entitled)
@@ -39,7 +39,7 @@ impl SimWorld {
     /// Checks that a receipt has all units of its call. Idle units can hide a shortfall in the sum,
     /// and the checks of pools and allocations count only what receipts say.
     pub(super) fn check_receipt_covers_call(&mut self, receipt: &Receipt) {
-        let mut requested = self.judge.requested[&receipt.checkout].iter();
+        let mut requested = self.notes.requested[&receipt.checkout].iter();
         let violation = requested.find_map(|FeatureUnits { feature, units }| {
             let lines = receipt.lines.iter();
             let of_feature = lines.filter(|line| self.feature_of(line.pool) == Some(feature));

@@ -1,4 +1,4 @@
-//! The plan of a run: its license sets, and the disturbance in each scene.
+//! The plan of a run: its license sets, and the disturbance in each scenario.
 //!
 //! Three sites have one node and two engines each. Engine N and engine N + 3 prefer node N, and the
 //! first of them runs the SDK.
@@ -21,16 +21,16 @@ pub(super) const PRODUCTION_UNITS: u64 = 100;
 pub(super) const BACKUP_UNITS: u64 = 50;
 pub(super) const BACKUP_SET: &str = "backup";
 pub(super) const MINUTE_MS: u64 = 60_000;
-const SCENE_MS: u64 = 4 * MINUTE_MS;
-const SCENES_PER_RUN: u64 = 3;
+const SCENARIO_MS: u64 = 4 * MINUTE_MS;
+const SCENARIOS_PER_RUN: u64 = 3;
 /// A node that stops exits once the leader has recorded the second of its stop.
 pub(super) const EXIT_AFTER_MS: u64 = 1_200;
 
 /// Consecutive seeds begin with consecutive kinds, so this many seeds have them all.
-pub const SCENE_KINDS: u64 = SceneKind::ALL.len() as u64;
+pub const SCENARIO_KINDS: u64 = ScenarioKind::ALL.len() as u64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SceneKind {
+pub(super) enum ScenarioKind {
     /// One contract ends, and its renewal begins.
     Midnight,
     /// More callers come than there are units.
@@ -62,8 +62,8 @@ pub(super) enum SceneKind {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Scene {
-    pub(super) kind: SceneKind,
+pub(super) struct Scenario {
+    pub(super) kind: ScenarioKind,
     pub(super) span_ms: Range<u64>,
     pub(super) disturbance_ms: Range<u64>,
     /// Whether all units are in use during the disturbance, whatever its kind.
@@ -72,7 +72,7 @@ pub(super) struct Scene {
     pub(super) victim: EngineIndex,
 }
 
-impl SceneKind {
+impl ScenarioKind {
     const ALL: [Self; 18] = [
         Self::Midnight,
         Self::Rush,
@@ -109,28 +109,29 @@ impl SceneKind {
     }
 }
 
-/// The scenes begin after a minute, in which the cluster starts.
-pub(super) fn plan_scenes(seed: u64, rng: &mut SeededRng) -> Vec<Scene> {
-    let scenes = (0..SCENES_PER_RUN).map(|number| {
-        // Only the first scene can have a midnight.
-        let index = if number == 0 { seed % SCENE_KINDS } else { rng.between(1, SCENE_KINDS - 1) };
-        let start_ms = MINUTE_MS + number * SCENE_MS;
+/// The scenarios begin after a minute, in which the cluster starts.
+pub(super) fn plan_scenarios(seed: u64, rng: &mut SeededRng) -> Vec<Scenario> {
+    let scenarios = (0..SCENARIOS_PER_RUN).map(|number| {
+        // Only the first scenario can have a midnight.
+        let index =
+            if number == 0 { seed % SCENARIO_KINDS } else { rng.between(1, SCENARIO_KINDS - 1) };
+        let start_ms = MINUTE_MS + number * SCENARIO_MS;
         let from_ms = start_ms + rng.between(15_000, 45_000);
-        Scene {
-            kind: SceneKind::ALL[usize::try_from(index).unwrap_or(0)],
-            span_ms: start_ms..start_ms + SCENE_MS,
+        Scenario {
+            kind: ScenarioKind::ALL[usize::try_from(index).unwrap_or(0)],
+            span_ms: start_ms..start_ms + SCENARIO_MS,
             disturbance_ms: from_ms..from_ms + rng.between(5_000, 70_000),
             is_busy: rng.chance_per_mille(300),
             victim: rng.index(ENGINES),
         }
     });
-    scenes.collect()
+    scenarios.collect()
 }
 
 /// When the day ends, counted from the start of the run.
-pub(super) fn midnight_ms(scenes: &[Scene]) -> u64 {
-    let scene = scenes.iter().find(|scene| scene.kind == SceneKind::Midnight);
-    scene.map_or(60 * MINUTE_MS, |scene| scene.span_ms.start + MINUTE_MS)
+pub(super) fn midnight_ms(scenarios: &[Scenario]) -> u64 {
+    let scenario = scenarios.iter().find(|scenario| scenario.kind == ScenarioKind::Midnight);
+    scenario.map_or(60 * MINUTE_MS, |scenario| scenario.span_ms.start + MINUTE_MS)
 }
 
 pub(super) fn license_sets() -> Vec<LicenseSet> {
@@ -152,9 +153,9 @@ pub(super) fn license_sets() -> Vec<LicenseSet> {
     ]
 }
 
-impl Scene {
+impl Scenario {
     pub(super) fn has_rush(&self) -> bool {
-        self.is_busy || matches!(self.kind, SceneKind::Rush | SceneKind::BackupDrill)
+        self.is_busy || matches!(self.kind, ScenarioKind::Rush | ScenarioKind::BackupDrill)
     }
 
     /// What happens to nodes and links, and when.
@@ -174,28 +175,28 @@ impl Scene {
         let mute = |node| during(SetAnswersLost(node, true), SetAnswersLost(node, false));
         let kill = |node| during(Kill(node), Start(node));
         match self.kind {
-            SceneKind::Midnight | SceneKind::Rush | SceneKind::EngineCrash => Vec::new(),
-            SceneKind::BackupDrill => during(
+            ScenarioKind::Midnight | ScenarioKind::Rush | ScenarioKind::EngineCrash => Vec::new(),
+            ScenarioKind::BackupDrill => during(
                 order(Command::Activate { set: parse(BACKUP_SET), for_ms: None, is_drill: false }),
                 order(Command::StandDown { set: parse(BACKUP_SET) }),
             ),
-            SceneKind::SiteDrained => {
+            ScenarioKind::SiteDrained => {
                 let site = parse(SITES[node]);
                 vec![(start, order(Command::DrainSite { site, for_ms: Some(end - start) }))]
             }
-            SceneKind::NodeUnreachable => [cut(node, node), cut(node + NODES, node)].concat(),
-            SceneKind::AnswersLost => mute(node),
-            SceneKind::EngineCutOff => (0..NODES).flat_map(|other| cut(node, other)).collect(),
-            SceneKind::RenewalsLost => during(LoseRenewalsOf(Some(node)), LoseRenewalsOf(None)),
-            SceneKind::NodeRestart => vec![(start, Kill(node)), (start + 300, Start(node))],
-            SceneKind::NodeStop => during(Stop(node, EXIT_AFTER_MS), Start(node)),
-            SceneKind::SiteDown => during(PowerOff(node), Start(node)),
-            SceneKind::TakeoverUnanswered => [kill(node), mute((node + 1) % NODES)].concat(),
-            SceneKind::NodeIsolated => isolate(node),
-            SceneKind::NodeReplaced => [kill(node), vec![(end - 500, Replace(node))]].concat(),
-            SceneKind::QuorumLost => [kill(node), kill((node + 1) % NODES)].concat(),
-            SceneKind::FullPartition => (0..NODES).flat_map(isolate).collect(),
-            SceneKind::TotalOutage => (0..NODES).flat_map(kill).collect(),
+            ScenarioKind::NodeUnreachable => [cut(node, node), cut(node + NODES, node)].concat(),
+            ScenarioKind::AnswersLost => mute(node),
+            ScenarioKind::EngineCutOff => (0..NODES).flat_map(|other| cut(node, other)).collect(),
+            ScenarioKind::RenewalsLost => during(LoseRenewalsOf(Some(node)), LoseRenewalsOf(None)),
+            ScenarioKind::NodeRestart => vec![(start, Kill(node)), (start + 300, Start(node))],
+            ScenarioKind::NodeStop => during(Stop(node, EXIT_AFTER_MS), Start(node)),
+            ScenarioKind::SiteDown => during(PowerOff(node), Start(node)),
+            ScenarioKind::TakeoverUnanswered => [kill(node), mute((node + 1) % NODES)].concat(),
+            ScenarioKind::NodeIsolated => isolate(node),
+            ScenarioKind::NodeReplaced => [kill(node), vec![(end - 500, Replace(node))]].concat(),
+            ScenarioKind::QuorumLost => [kill(node), kill((node + 1) % NODES)].concat(),
+            ScenarioKind::FullPartition => (0..NODES).flat_map(isolate).collect(),
+            ScenarioKind::TotalOutage => (0..NODES).flat_map(kill).collect(),
         }
     }
 }

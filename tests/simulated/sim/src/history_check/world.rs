@@ -1,5 +1,5 @@
-//! The event loop of the witness simulation: callers arrive at engines, scenes disturb the cluster,
-//! and the engines write their [`Testimony`].
+//! The event loop of the history check: callers arrive at engines, scenarios disturb the cluster,
+//! and the engines write their [`Observations`].
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,10 @@ use leasehold_messages::activity::{CallFailure, RETRY_WINDOW_MS};
 use leasehold_wire::v1::{self, checkout_answer};
 
 use super::CountingMutation;
-use super::judge::Judge;
+use super::checker::HistoryChecker;
+use super::observations::{FailedCall, LicenseUse, Observations};
 use super::reports::{ClusterReports, MAX_POLL_DELAY_MS};
-use super::scenes::{self, ENGINES, EXIT_AFTER_MS, FEATURE, SITES, Scene, SceneKind};
-use super::testimony::{FailedCall, LicenseUse, Testimony};
+use super::scenarios::{self, ENGINES, EXIT_AFTER_MS, FEATURE, SITES, Scenario, ScenarioKind};
 use crate::event::EngineIndex;
 use crate::event_counts::EventCounts;
 use crate::rng::SeededRng;
@@ -32,9 +32,9 @@ const VERDICT_DELAY_MS: u64 = RETRY_WINDOW_MS + 3_000;
 /// Ordinary quartz clocks are within this error.
 const MAX_DRIFT_PPM: u64 = 200;
 
-pub(super) type WitnessCluster = Testbed<WitnessTimer>;
+pub(super) type HistoryCluster = Testbed<HistoryTimer>;
 
-pub(super) enum WitnessTimer {
+pub(super) enum HistoryTimer {
     CallerArrives,
     CallEnds(EngineIndex, CheckoutKey),
     SetRush(bool),
@@ -44,19 +44,19 @@ pub(super) enum WitnessTimer {
     Survey,
 }
 
-pub(super) struct WitnessWorld {
+pub(super) struct HistoryWorld {
     rng: SeededRng,
-    scenes: Vec<Scene>,
-    cluster: WitnessCluster,
+    scenarios: Vec<Scenario>,
+    cluster: HistoryCluster,
     /// A crashed engine is `None`, and stays down.
-    engines: Vec<Option<WitnessEngine>>,
+    engines: Vec<Option<HistoryEngine>>,
     is_rush: bool,
     has_burst_set: bool,
-    testimony: Testimony,
+    observations: Observations,
     reports: ClusterReports,
 }
 
-struct WitnessEngine {
+struct HistoryEngine {
     calls: BTreeMap<CheckoutKey, CallStage>,
     takes_callers: bool,
 }
@@ -66,20 +66,22 @@ enum CallStage {
     Asking {
         since_ms: u64,
     },
-    /// `license` is an index into the testimony.
+    /// `license` is an index into the observations.
     Licensed {
         license: usize,
     },
     Unlicensed,
 }
 
-impl WitnessWorld {
+impl HistoryWorld {
     pub(super) fn new(seed: u64, mutation: Option<CountingMutation>) -> Self {
         let mut rng = SeededRng::new(seed);
-        let scenes = scenes::plan_scenes(seed, &mut rng);
+        let scenarios = scenarios::plan_scenarios(seed, &mut rng);
         let new_clock = |rate_ppm, offset| {
             let mut clock = LocalClock::new(rate_ppm, offset);
-            clock.step_wall((NOON_TO_MIDNIGHT_MS - scenes::midnight_ms(&scenes)).cast_signed());
+            clock.step_wall(
+                (NOON_TO_MIDNIGHT_MS - scenarios::midnight_ms(&scenarios)).cast_signed(),
+            );
             clock
         };
         let clocks = SITES.map(|_| {
@@ -88,11 +90,11 @@ impl WitnessWorld {
         });
         let has_burst_set = seed >= super::FIRST_BURST_SEED;
         let sets =
-            if has_burst_set { super::burst::license_sets() } else { scenes::license_sets() };
+            if has_burst_set { super::burst::license_sets() } else { scenarios::license_sets() };
         let mut cluster = Testbed::with_clock(new_clock(0, 0), &SITES, sets);
         cluster.machines.iter_mut().zip(clocks).for_each(|(machine, clock)| machine.clock = clock);
-        scenes.iter().for_each(|scene| schedule(&mut cluster, scene));
-        for timer in [WitnessTimer::CallerArrives, WitnessTimer::Record, WitnessTimer::Survey] {
+        scenarios.iter().for_each(|scenario| schedule(&mut cluster, scenario));
+        for timer in [HistoryTimer::CallerArrives, HistoryTimer::Record, HistoryTimer::Survey] {
             cluster.set_timer(rng.between(3_000, 5_000), timer);
         }
         let mut engines = Vec::new();
@@ -103,24 +105,25 @@ impl WitnessWorld {
             } else {
                 cluster.add_engine(engine, PlainClient::new(engine, first_request_id));
             }
-            engines.push(Some(WitnessEngine { calls: BTreeMap::new(), takes_callers: true }));
+            engines.push(Some(HistoryEngine { calls: BTreeMap::new(), takes_callers: true }));
         }
         let reports = ClusterReports::new(mutation);
         Self {
             rng,
-            scenes,
+            scenarios,
             cluster,
             engines,
             is_rush: false,
             has_burst_set,
-            testimony: Testimony::default(),
+            observations: Observations::default(),
             reports,
         }
     }
 
-    /// Returns the first broken rule, and what was judged.
+    /// Returns the first broken rule, and what was checked.
     pub(super) fn run(mut self) -> (Option<String>, EventCounts) {
-        let end_ms = self.scenes.last().map_or(0, |scene| scene.span_ms.end) + VERDICT_DELAY_MS;
+        let end_ms =
+            self.scenarios.last().map_or(0, |scenario| scenario.span_ms.end) + VERDICT_DELAY_MS;
         let left_ms = end_ms - self.cluster.now_ms;
         self.cluster.set_deadline(left_ms);
         while let Some(event) = self.cluster.next_event() {
@@ -130,36 +133,37 @@ impl WitnessWorld {
                 DriverEvent::Call(engine, key, news) => self.on_news(engine, key, news),
             }
         }
-        self.testimony.lost_grants = std::mem::take(&mut self.cluster.links.lost_grants);
+        self.observations.lost_grants = std::mem::take(&mut self.cluster.links.lost_grants);
         let counts = EventCounts::default();
-        let mut judge = Judge { truth: &self.testimony, reports: &self.reports, counts };
-        let verdict = self.scenes.iter().try_for_each(|scene| {
+        let mut checker =
+            HistoryChecker { truth: &self.observations, reports: &self.reports, counts };
+        let verdict = self.scenarios.iter().try_for_each(|scenario| {
             if self.has_burst_set {
-                judge.judge_burst_bill(scene)
+                checker.check_burst_bill(scenario)
             } else {
-                judge.judge_scene(scene)
+                checker.check_scenario(scenario)
             }
         });
-        (self.cluster.verdict().and(verdict).err(), judge.counts)
+        (self.cluster.verdict().and(verdict).err(), checker.counts)
     }
 
-    fn on_timer(&mut self, timer: WitnessTimer) {
+    fn on_timer(&mut self, timer: HistoryTimer) {
         match timer {
-            WitnessTimer::CallerArrives => {
+            HistoryTimer::CallerArrives => {
                 self.begin_call();
                 let max_gap_ms =
                     if self.is_rush { MAX_ARRIVAL_GAP_IN_RUSH_MS } else { MAX_ARRIVAL_GAP_MS };
                 self.cluster.set_timer(self.rng.below(max_gap_ms), timer);
             }
-            WitnessTimer::CallEnds(engine, key) => self.end_call(engine, key),
-            WitnessTimer::SetRush(is_rush) => self.is_rush = is_rush,
-            WitnessTimer::CrashEngine(engine) => self.crash_engine(engine),
-            WitnessTimer::Record => {
+            HistoryTimer::CallEnds(engine, key) => self.end_call(engine, key),
+            HistoryTimer::SetRush(is_rush) => self.is_rush = is_rush,
+            HistoryTimer::CrashEngine(engine) => self.crash_engine(engine),
+            HistoryTimer::Record => {
                 self.reports.record(&mut self.cluster, &mut self.rng);
                 self.cluster.set_timer(POLL_INTERVAL_MS, timer);
             }
-            WitnessTimer::RecordOnce => self.reports.record(&mut self.cluster, &mut self.rng),
-            WitnessTimer::Survey => {
+            HistoryTimer::RecordOnce => self.reports.record(&mut self.cluster, &mut self.rng),
+            HistoryTimer::Survey => {
                 self.reports.survey(&self.cluster);
                 self.cluster.set_timer(SURVEY_INTERVAL_MS, timer);
             }
@@ -169,7 +173,7 @@ impl WitnessWorld {
     /// During a disturbance, a few callers want a feature that was not bought.
     fn begin_call(&mut self) {
         let now_ms = self.cluster.now_ms;
-        let is_unlicensed = self.disturbed_scene().is_some() && self.rng.chance_per_mille(30);
+        let is_unlicensed = self.disturbed_scenario().is_some() && self.rng.chance_per_mille(30);
         let feature = if is_unlicensed { "tts.unsold" } else { FEATURE };
         let wait_ms = [0, 0, 3_000, 20_000][self.rng.index(4)];
         let engine = self.rng.index(ENGINES);
@@ -183,7 +187,7 @@ impl WitnessWorld {
     fn end_call(&mut self, engine: EngineIndex, key: CheckoutKey) {
         let Some(state) = &mut self.engines[engine] else { return };
         if let Some(CallStage::Licensed { license }) = state.calls.get(&key) {
-            self.testimony.licenses[*license].ended_ms = self.cluster.now_ms;
+            self.observations.licenses[*license].ended_ms = self.cluster.now_ms;
         }
         self.cluster.end_call(engine, key);
     }
@@ -194,7 +198,7 @@ impl WitnessWorld {
         let Some(state) = &mut self.engines[engine] else { return };
         state.takes_callers = false;
         if state.calls.values().any(|stage| matches!(stage, CallStage::Asking { .. })) {
-            return self.cluster.set_timer(100, WitnessTimer::CrashEngine(engine));
+            return self.cluster.set_timer(100, HistoryTimer::CrashEngine(engine));
         }
         let expired_ms = now_ms + Timings::default().unfreeze_after_ms();
         for stage in std::mem::take(&mut state.calls).into_values() {
@@ -218,10 +222,10 @@ impl WitnessWorld {
             matches!(answer, checkout_answer::Answer::Denied(denied) if denied.reason() == v1::Reason::Exhausted)
         });
         if is_granted || is_exhausted {
-            self.testimony.served_at_ms.push(self.cluster.now_ms);
+            self.observations.served_at_ms.push(self.cluster.now_ms);
         }
         if is_granted && self.cluster.links.lost_requests.iter().any(|(from, _)| *from == engine) {
-            self.testimony.grants_during_cuts.push((engine, self.cluster.now_ms));
+            self.observations.grants_during_cuts.push((engine, self.cluster.now_ms));
         }
     }
 
@@ -249,10 +253,10 @@ impl WitnessWorld {
                     if !self.cluster.links.lost_answers.is_empty() {
                         issued_ms = since_ms.max(now_ms - SDK_TIMEOUTS.call_ms);
                     }
-                    let ends = WitnessTimer::CallEnds(engine, key);
+                    let ends = HistoryTimer::CallEnds(engine, key);
                     self.cluster.set_timer(self.rng.between(1_000, MAX_CALL_MS), ends);
                 }
-                let licenses = &mut self.testimony.licenses;
+                let licenses = &mut self.observations.licenses;
                 licenses.push(LicenseUse {
                     engine,
                     issued_ms,
@@ -286,7 +290,7 @@ impl WitnessWorld {
             && engine >= NODES
             && now_ms <= lost_ms + SDK_TIMEOUTS.call_ms
         {
-            self.testimony.licenses.push(LicenseUse {
+            self.observations.licenses.push(LicenseUse {
                 engine,
                 issued_ms: now_ms - SDK_TIMEOUTS.call_ms,
                 granted_ms: now_ms,
@@ -297,7 +301,7 @@ impl WitnessWorld {
     }
 
     fn note_end(&mut self, license: usize, released_ms: u64) {
-        let license = &mut self.testimony.licenses[license];
+        let license = &mut self.observations.licenses[license];
         license.ended_ms = license.ended_ms.min(self.cluster.now_ms);
         license.released_ms = released_ms;
     }
@@ -311,28 +315,31 @@ impl WitnessWorld {
         until_ms: u64,
     ) {
         // What happens behind a partition, or while nodes are down, is learned when that ends.
-        let hiding = self.disturbed_scene().filter(|scene| !scene.kind.is_fully_observable());
-        let learned_ms = hiding.map_or(0, |scene| scene.disturbance_ms.end).max(until_ms);
+        let hiding =
+            self.disturbed_scenario().filter(|scenario| !scenario.kind.is_fully_observable());
+        let learned_ms = hiding.map_or(0, |scenario| scenario.disturbance_ms.end).max(until_ms);
         let countable_ms = from_ms - MAX_POLL_DELAY_MS..learned_ms + VERDICT_DELAY_MS;
-        self.testimony.failures.push(FailedCall { engine, failure, countable_ms });
+        self.observations.failures.push(FailedCall { engine, failure, countable_ms });
     }
 
-    fn disturbed_scene(&self) -> Option<&Scene> {
-        self.scenes.iter().find(|scene| scene.disturbance_ms.contains(&self.cluster.now_ms))
+    fn disturbed_scenario(&self) -> Option<&Scenario> {
+        self.scenarios
+            .iter()
+            .find(|scenario| scenario.disturbance_ms.contains(&self.cluster.now_ms))
     }
 }
 
-fn schedule(cluster: &mut WitnessCluster, scene: &Scene) {
-    scene.faults().into_iter().for_each(|(at_ms, fault)| cluster.plan_fault(at_ms, fault));
-    let [start, end] =
-        [scene.disturbance_ms.start, scene.disturbance_ms.end].map(|at_ms| at_ms - cluster.now_ms);
-    if scene.kind == SceneKind::EngineCrash {
-        cluster.set_timer(start, WitnessTimer::CrashEngine(scene.victim));
-    } else if scene.kind == SceneKind::NodeStop {
-        cluster.set_timer(start + EXIT_AFTER_MS - 100, WitnessTimer::RecordOnce);
+fn schedule(cluster: &mut HistoryCluster, scenario: &Scenario) {
+    scenario.faults().into_iter().for_each(|(at_ms, fault)| cluster.plan_fault(at_ms, fault));
+    let [start, end] = [scenario.disturbance_ms.start, scenario.disturbance_ms.end]
+        .map(|at_ms| at_ms - cluster.now_ms);
+    if scenario.kind == ScenarioKind::EngineCrash {
+        cluster.set_timer(start, HistoryTimer::CrashEngine(scenario.victim));
+    } else if scenario.kind == ScenarioKind::NodeStop {
+        cluster.set_timer(start + EXIT_AFTER_MS - 100, HistoryTimer::RecordOnce);
     }
-    if scene.has_rush() {
-        cluster.set_timer(start - 10_000, WitnessTimer::SetRush(true));
-        cluster.set_timer(end, WitnessTimer::SetRush(false));
+    if scenario.has_rush() {
+        cluster.set_timer(start - 10_000, HistoryTimer::SetRush(true));
+        cluster.set_timer(end, HistoryTimer::SetRush(false));
     }
 }

@@ -1,4 +1,4 @@
-//! The judges of `docs/reference/guarantees.md`. They know what engines asked for and were told, the
+//! The checkers of `docs/reference/guarantees.md`. They know what engines asked for and were told, the
 //! entitlement, and the injected faults. They use no rule or state of the grantor and the allocator,
 //! so a wrong rule can't excuse itself.
 //!
@@ -32,9 +32,9 @@ use crate::world::SimWorld;
 
 pub(crate) use lost_calls::{Excuse, FailedRenewal, LOST_CALL_PREFIX, LapseCause};
 
-/// What the judges have noted during a run.
+/// What the checkers have noted during a run.
 #[derive(Debug, Default)]
-pub(crate) struct JudgeNotes {
+pub(crate) struct CheckerNotes {
     /// What the engine of each granted checkout has asked for.
     requested: BTreeMap<CheckoutId, Vec<FeatureUnits>>,
     /// The most that any entitlement or placement has stated so far.
@@ -73,7 +73,7 @@ impl SimWorld {
         ) {
             return;
         }
-        let (ledger, notes) = (&self.raft.ledger, &mut self.judge);
+        let (ledger, notes) = (&self.raft.ledger, &mut self.notes);
         notes.terms_changed_at = self.now;
         notes.free.forget();
         for (id, pool) in ledger.pools() {
@@ -94,11 +94,11 @@ impl SimWorld {
             |engine| matches!(&engine.stage, EngineStage::Licensed(call) if call.receipt == *bytes),
         );
         if !is_held {
-            self.judge.delayed_renewal_at.insert(receipt.node, self.now);
+            self.notes.delayed_renewal_at.insert(receipt.node, self.now);
         }
         let issuer = self.machines.iter().rposition(|other| other.node == receipt.node);
         let can_fetch = issuer.is_some_and(|issuer| self.is_connected(machine, issuer));
-        let arrivals = self.judge.arrivals.entry(receipt.checkout).or_default();
+        let arrivals = self.notes.arrivals.entry(receipt.checkout).or_default();
         let earlier = arrivals.get(&machine).and_then(|arrival| arrival.could_fetch_at);
         let could_fetch_at = can_fetch.then_some(self.now).or(earlier);
         arrivals.insert(machine, Arrival { at: self.now, could_fetch_at });
@@ -110,7 +110,7 @@ impl SimWorld {
         checkout: CheckoutId,
         machine: MachineIndex,
     ) -> bool {
-        let arrivals = self.judge.arrivals.get(&checkout);
+        let arrivals = self.notes.arrivals.get(&checkout);
         arrivals.is_some_and(|asked| asked.keys().any(|other| *other != machine))
     }
 
@@ -125,14 +125,14 @@ impl SimWorld {
         let Ok(receipt) = self.receipt_keys.open(receipt) else { return };
         // The first receipt of a checkout answers the request for it.
         let request = &self.processes[process].requests[ticket];
-        let is_first = !self.judge.requested.contains_key(&receipt.checkout);
-        self.judge.requested.entry(receipt.checkout).or_insert_with(|| request.lines.clone());
+        let is_first = !self.notes.requested.contains_key(&receipt.checkout);
+        self.notes.requested.entry(receipt.checkout).or_insert_with(|| request.lines.clone());
         self.check_receipt_covers_call(&receipt);
         self.note_taken_units(self.processes[process].machine, &receipt, is_first);
     }
 
     /// Call this when a fault hits a machine, which may take free units with it.
     pub(crate) fn note_fault(&mut self) {
-        self.judge.free.forget();
+        self.notes.free.forget();
     }
 }

@@ -8,11 +8,11 @@ use leasehold_ledger::id::FeatureId;
 use leasehold_machines::commands::parse;
 use leasehold_messages::activity::{CallFailure, CallOutcome};
 
+use super::observations::{Observations, covers, overlaps};
 use super::reports::ClusterReports;
-use super::scenes::{
-    BACKUP_UNITS, ENGINES, FEATURE, MINUTE_MS, PRODUCTION_UNITS, Scene, SceneKind,
+use super::scenarios::{
+    BACKUP_UNITS, ENGINES, FEATURE, MINUTE_MS, PRODUCTION_UNITS, Scenario, ScenarioKind,
 };
-use super::testimony::{Testimony, covers, overlaps};
 use crate::event_counts::EventCounts;
 use crate::testbed::engine_address;
 
@@ -26,8 +26,8 @@ const HOLDING_PRECISION_MS: u64 = 320;
 /// Only the first renewal, and the next poll, show which of two grants an engine uses.
 const STRANDED_GRANT_MS: u64 = 13_000;
 
-pub(super) struct Judge<'a> {
-    pub(super) truth: &'a Testimony,
+pub(super) struct HistoryChecker<'a> {
+    pub(super) truth: &'a Observations,
     pub(super) reports: &'a ClusterReports,
     pub(super) counts: EventCounts,
 }
@@ -35,43 +35,44 @@ pub(super) struct Judge<'a> {
 /// `Err` describes a wrong number.
 type Finding = Result<(), String>;
 
-impl Judge<'_> {
-    pub(super) fn judge_scene(&mut self, scene: &Scene) -> Finding {
-        self.counts.count(&format!("fault {:?}", scene.kind));
-        self.check_scene(scene).map_err(|finding| format!("{finding}, in {scene:?}"))
+impl HistoryChecker<'_> {
+    pub(super) fn check_scenario(&mut self, scenario: &Scenario) -> Finding {
+        self.counts.count(&format!("fault {:?}", scenario.kind));
+        self.check_numbers(scenario).map_err(|finding| format!("{finding}, in {scenario:?}"))
     }
 
-    fn check_scene(&mut self, scene: &Scene) -> Finding {
-        for minute in scene.span_ms.start / MINUTE_MS..scene.span_ms.end / MINUTE_MS {
+    fn check_numbers(&mut self, scenario: &Scenario) -> Finding {
+        for minute in scenario.span_ms.start / MINUTE_MS..scenario.span_ms.end / MINUTE_MS {
             let span_ms = minute * MINUTE_MS..(minute + 1) * MINUTE_MS;
-            self.check_minute(scene, &span_ms)
+            self.check_minute(scenario, &span_ms)
                 .map_err(|finding| format!("{finding}, minute {minute}"))?;
         }
         for failure in [CallFailure::Denied, CallFailure::LostLicense] {
-            let (count, is_exact) = self.check_count(&scene.span_ms, failure)?;
-            let truth = self.truth.failures_in(&scene.span_ms, |call| call.failure == failure);
+            let (count, is_exact) = self.check_count(&scenario.span_ms, failure)?;
+            let truth = self.truth.failures_in(&scenario.span_ms, |call| call.failure == failure);
             let quality = if is_exact { "exact" } else { "marked" };
             self.counts.add(&format!("{}, {quality}: reported", name(failure)), count);
             self.counts.add(&format!("{}, {quality}: true", name(failure)), *truth.end());
             if is_exact {
-                self.check_denials(&scene.span_ms, failure)?;
+                self.check_denials(&scenario.span_ms, failure)?;
             }
         }
-        self.check_outages(&scene.span_ms)
+        self.check_outages(&scenario.span_ms)
     }
 
-    fn check_minute(&mut self, scene: &Scene, span_ms: &Range<u64>) -> Finding {
-        let is_use_known = self.check_use(scene, span_ms)?;
+    fn check_minute(&mut self, scenario: &Scenario, span_ms: &Range<u64>) -> Finding {
+        let is_use_known = self.check_use(scenario, span_ms)?;
         let (_, are_callers_exact) = self.check_count(span_ms, CallFailure::Denied)?;
         let (_, are_losses_exact) = self.check_count(span_ms, CallFailure::LostLicense)?;
         self.counts.count("minutes");
-        let must_be_known = scene.kind.is_fully_observable() || span_ms.end == scene.span_ms.end;
+        let must_be_known =
+            scenario.kind.is_fully_observable() || span_ms.end == scenario.span_ms.end;
         let is_a_call_hidden =
             self.truth.has_stranded_grant(&(span_ms.start - STRANDED_GRANT_MS..span_ms.end));
         self.counts.add("minutes with a stranded grant", is_a_call_hidden.into());
         // A crashed engine looks like one that is cut off, and whose calls run on.
-        let crash_ms = scene.disturbance_ms.start;
-        let have_calls_expired = scene.kind == SceneKind::EngineCrash
+        let crash_ms = scenario.disturbance_ms.start;
+        let have_calls_expired = scenario.kind == ScenarioKind::EngineCrash
             && overlaps(span_ms, &(crash_ms..crash_ms + MINUTE_MS));
         let may_hide_losses = is_a_call_hidden || have_calls_expired;
         for (number, is_known, must_be_known) in [
@@ -88,15 +89,16 @@ impl Judge<'_> {
     }
 
     /// Returns whether the cluster claims to know the use of the whole minute.
-    fn check_use(&self, scene: &Scene, span_ms: &Range<u64>) -> Result<bool, String> {
+    fn check_use(&self, scenario: &Scenario, span_ms: &Range<u64>) -> Result<bool, String> {
         let record = self.history(span_ms);
         let by_location = record.used.get(&parse::<FeatureId>(FEATURE));
         let used = by_location.and_then(|used| used.get(&None)).copied().unwrap_or_default();
         let truth = self.truth.use_in(span_ms);
         let is_known = record.coverage_s.get(&None) == Some(&60);
         // Calls of an ended contract may finish beside those of its renewal.
-        let ended_contract = if scene.kind == SceneKind::Midnight { PRODUCTION_UNITS } else { 0 };
-        let in_force = units_in_force(scene.kind) + ended_contract;
+        let ended_contract =
+            if scenario.kind == ScenarioKind::Midnight { PRODUCTION_UNITS } else { 0 };
+        let in_force = units_in_force(scenario.kind) + ended_contract;
         require(
             "peak of the engines, against the units in force",
             *truth.peak.start(),
@@ -215,15 +217,15 @@ impl Judge<'_> {
     }
 }
 
-fn units_in_force(kind: SceneKind) -> u64 {
+fn units_in_force(kind: ScenarioKind) -> u64 {
     let is_backup_on_standby = matches!(
         kind,
-        SceneKind::Rush
-            | SceneKind::NodeUnreachable
-            | SceneKind::EngineCutOff
-            | SceneKind::AnswersLost
-            | SceneKind::RenewalsLost
-            | SceneKind::EngineCrash
+        ScenarioKind::Rush
+            | ScenarioKind::NodeUnreachable
+            | ScenarioKind::EngineCutOff
+            | ScenarioKind::AnswersLost
+            | ScenarioKind::RenewalsLost
+            | ScenarioKind::EngineCrash
     );
     if is_backup_on_standby { PRODUCTION_UNITS } else { PRODUCTION_UNITS + BACKUP_UNITS }
 }
