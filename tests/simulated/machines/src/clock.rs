@@ -35,19 +35,16 @@ impl LocalClock {
     }
 
     /// What the steady clock shows at the true time `at`, in microseconds.
-    #[inline]
     fn steady(&self, at: TrueTime) -> TrueTime {
         let true_elapsed = i128::from(at.saturating_sub(self.base_true));
         let local_elapsed = true_elapsed * i128::from(PPM + self.rate_ppm) / i128::from(PPM);
         self.base_steady + TrueTime::try_from(local_elapsed).unwrap_or(0)
     }
 
-    #[inline]
     pub fn moment(&self, at: TrueTime) -> Moment {
         Moment(self.steady(at) / MS)
     }
 
-    #[inline]
     pub fn now(&self, at: TrueTime) -> Now {
         let since_start = i64::try_from(at / MS).unwrap_or(i64::MAX);
         let wall_ms = WALL_START_MS + self.wall_offset_ms + since_start;
@@ -55,7 +52,6 @@ impl LocalClock {
     }
 
     /// The first true time at which this clock shows `moment`, but not before `at`.
-    #[inline]
     pub fn true_time_of(&self, moment: Moment, at: TrueTime) -> TrueTime {
         let target = moment.0.saturating_mul(MS);
         let local_elapsed = i128::from(target.saturating_sub(self.base_steady));

@@ -139,7 +139,6 @@ impl NodeRole {
 
 impl ClusterMachine {
     /// Whether a process runs, and reaches the leader.
-    #[inline]
     pub fn is_connected(&self) -> bool {
         self.grantor.is_some()
             && matches!(self.link, MachineLink::Connected | MachineLink::OnlyToLeader)

@@ -17,9 +17,6 @@
 //! | `tests/machines/scenario` | text commands and their output |
 //! | `tests/machines/measured_cluster.rs` | the CPU time of each state machine |
 //! | `testbed` in `tests/simulated/sim` | the gRPC API, engines, elections, mutations |
-//!
-//! Development builds optimize the simulator, but not this crate. So whatever runs at each event is
-//! generic or `#[inline]`, which compiles it with its caller.
 
 pub mod clock;
 mod cluster;

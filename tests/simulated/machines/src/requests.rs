@@ -98,7 +98,6 @@ impl EngineRequest {
 }
 
 impl NodeRequest {
-    #[inline]
     #[must_use]
     pub fn new(sender: &RequestSender<'_>, request: PeerRequest) -> Self {
         let RequestSender { node, process, applied, .. } = *sender;

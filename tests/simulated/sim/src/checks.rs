@@ -89,12 +89,12 @@ impl SimWorld {
             }
             let receipt = &licensed.content;
             let is_here = receipt.node == node && Some(receipt.epoch) == status.epoch;
-            let moved_at = self.moved_at.get(&receipt.checkout);
+            let moved_at = self.leases.moved_at.get(&receipt.checkout);
             if is_here && moved_at.is_none_or(|at| at + old_receipt_lifetime < self.now) {
                 // Allocations that were frozen meanwhile are left out. The grantor stops counting
                 // them when it learns of the freeze.
                 for line in receipt.lines.iter() {
-                    if !self.ended_allocations.contains(&line.allocation) {
+                    if !self.leases.ended_allocations.contains(&line.allocation) {
                         *in_use.entry(line.pool.whole()).or_default() += line.units.get();
                     }
                 }
@@ -212,7 +212,7 @@ impl SimWorld {
                 if is_isolated { "node marked as isolated" } else { "lease ended" }
             }
             (Command::Allocate { .. }, _) => {
-                self.preallocated_at = self.now;
+                self.final_check.preallocated_at = self.now;
                 "units preallocated at their home site"
             }
             (Command::Freeze { .. }, _) => "freeze refused, a heartbeat came first",
@@ -253,7 +253,7 @@ impl SimWorld {
                 AllocationAction::Return { allocation, .. }
                 | AllocationAction::Release { allocation },
                 _,
-            ) if self.ended_allocations.contains(allocation) => {
+            ) if self.leases.ended_allocations.contains(allocation) => {
                 "units returned that were frozen meanwhile"
             }
             (AllocationAction::Return { allocation, .. }, _)

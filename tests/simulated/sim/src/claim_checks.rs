@@ -23,7 +23,7 @@ impl SimWorld {
                 if allocation.state != AllocationState::Live {
                     self.event_counts.count("frozen units freed by a check-in");
                 }
-                origins.extend(self.ended_allocations.get(&bound.origin).copied());
+                origins.extend(self.leases.ended_allocations.get(&bound.origin).copied());
             }
         }
         origins.into_iter().for_each(|origin| self.check_remaining_calls(origin));

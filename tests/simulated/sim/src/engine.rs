@@ -15,10 +15,12 @@ use leasehold_ledger::id::{NodeId, PoolId, RequestId};
 use leasehold_ledger::time::Moment;
 use leasehold_machines::EngineRequest;
 use leasehold_machines::clock::{LocalClock, MS, SECOND, TrueTime};
+use leasehold_machines::commands::parse;
 use leasehold_messages::FeatureUnits;
 use leasehold_types::limits::WAIT_MS_MAX;
 
 use crate::checkers::{FailedRenewal, LapseCause};
+use crate::entitlements::{DENIED_FEATURES, FEATURES, UNMAINTAINED_BUILD};
 use crate::event::{EngineIndex, MachineIndex, RpcId, SimEvent};
 use crate::last_renewal::EndedCall;
 use crate::mutation::Mutation;
@@ -249,16 +251,15 @@ impl SimWorld {
     /// Requests up to three features. A few requests are for features or builds that must be
     /// denied.
     pub(crate) fn start_random_checkout(&mut self, engine: EngineIndex) {
-        let features = self.features.clone();
         let mut lines: Vec<FeatureUnits> = Vec::new();
         for _ in 0..self.rng.between(1, 3) {
-            let mut feature = &features[self.rng.index(features.len())];
+            let mut feature = FEATURES[self.rng.index(FEATURES.len())];
             if self.rng.chance_per_mille(20) {
-                feature = &self.denied_features[self.rng.index(self.denied_features.len())];
+                feature = DENIED_FEATURES[self.rng.index(DENIED_FEATURES.len())];
             }
-            if lines.iter().all(|line| line.feature != *feature) {
+            if lines.iter().all(|line| line.feature.as_str() != feature) {
                 let units = if self.rng.chance_per_mille(150) { 2 } else { 1 };
-                lines.push(FeatureUnits { feature: feature.clone(), units });
+                lines.push(FeatureUnits { feature: parse(feature), units });
             }
         }
         let may_wait =
@@ -278,7 +279,7 @@ impl SimWorld {
         if self.rng.chance_per_mille(100) {
             wait_ms = self.rng.between(1_500, 9_000).min(max_wait_ms);
         }
-        let engine_build = self.rng.chance_per_mille(10).then_some(self.unmaintained_build);
+        let engine_build = self.rng.chance_per_mille(10).then(|| parse(UNMAINTAINED_BUILD));
         let request = RequestId(self.rng.bytes16());
         let (client, tenant) = self.next_caller(engine);
         let item = CheckoutItem {

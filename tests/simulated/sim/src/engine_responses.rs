@@ -72,7 +72,8 @@ impl SimWorld {
                 RpcKind::Renew { receipt: sent_receipt },
                 SimEngineResponse::Renewed { receipt, valid_for_ms },
             ) => {
-                self.has_switched_since_request |= receipt.is_some() && self.is_switching_pools();
+                self.final_check.has_switched_since_request |=
+                    receipt.is_some() && self.is_switching_pools();
                 self.on_renewed(engine, rpc_id, &rpc, sent_receipt, receipt, valid_for_ms);
             }
             (RpcKind::Checkout { .. }, SimEngineResponse::Denied(denial)) => {
@@ -121,7 +122,7 @@ impl SimWorld {
             && licensed.rpc_id == Some(rpc_id)
         {
             // The engine may fail to check in.
-            self.grant_abandoned_at = self.now;
+            self.final_check.grant_abandoned_at = self.now;
             self.end_call(engine);
         }
     }
@@ -130,7 +131,7 @@ impl SimWorld {
     /// expired, so the final check must wait for that.
     fn record_abandoned_grant(&mut self, response: &SimEngineResponse) {
         if matches!(response, SimEngineResponse::Granted { .. }) {
-            self.grant_abandoned_at = self.now;
+            self.final_check.grant_abandoned_at = self.now;
         }
     }
 
@@ -256,7 +257,7 @@ impl SimWorld {
                     attempt.item.request = RequestId(self.rng.bytes16());
                 }
                 if self.rng.chance_per_mille(200) {
-                    self.grant_abandoned_at = self.now;
+                    self.final_check.grant_abandoned_at = self.now;
                 } else {
                     self.check_in(engine, receipt, rpc.node);
                 }

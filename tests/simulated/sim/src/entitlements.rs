@@ -12,10 +12,10 @@
 
 use leasehold_ledger::SupportedLevels;
 use leasehold_ledger::command::Command;
-use leasehold_ledger::id::{FeatureId, SetName, SiteName};
+use leasehold_ledger::id::{SetName, SiteName};
 use leasehold_ledger::testing::fixture::backup_for;
 use leasehold_machines::commands::{bootstrap_command, install_command, parse, production_set};
-use leasehold_types::entitlement::{Date, LicenseSet};
+use leasehold_types::entitlement::LicenseSet;
 
 use crate::plan::RunPlan;
 use crate::rng::SeededRng;
@@ -31,6 +31,13 @@ pub(crate) struct EntitlementGenerator {
     is_last_day: bool,
 }
 
+/// The features that engines ask for. A feature that is listed more often is requested more often.
+pub(crate) const FEATURES: [&str; 6] =
+    ["asr.tier1", "asr.tier1", "asr.tier1", "tts.chris", "tts.chris", "cpa"];
+/// Features that engines ask for and don't get.
+pub(crate) const DENIED_FEATURES: [&str; 3] = ["tts.anna", "asr.tier4", "video"];
+/// The build date of an engine that is too new for the maintenance of all sets.
+pub(crate) const UNMAINTAINED_BUILD: &str = "2029-01-01";
 const SITES: [&str; 2] = ["east", "west"];
 
 impl EntitlementGenerator {
@@ -43,26 +50,9 @@ impl EntitlementGenerator {
         parse(SITES[index % SITES.len()])
     }
 
-    /// The features that engines ask for. A feature that is listed more often is requested more
-    /// often.
-    pub(crate) fn features(&self) -> Vec<FeatureId> {
-        let names = ["asr.tier1", "asr.tier1", "asr.tier1", "tts.chris", "tts.chris", "cpa"];
-        names.into_iter().map(parse).collect()
-    }
-
-    /// Features that engines ask for and don't get.
-    pub(crate) fn denied_features(&self) -> Vec<FeatureId> {
-        ["tts.anna", "asr.tier4", "video"].into_iter().map(parse).collect()
-    }
-
     /// The name of the backup set.
     pub(crate) fn backup_set(&self) -> SetName {
         parse("backup")
-    }
-
-    /// The build date of an engine that is too new for the maintenance of all sets.
-    pub(crate) fn unmaintained_build(&self) -> Date {
-        parse("2029-01-01")
     }
 
     /// The first log entry: it creates the cluster, admits its nodes, and usually installs an

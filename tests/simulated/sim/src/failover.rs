@@ -3,6 +3,8 @@
 //! backup sets and sites. It also checks that the set becomes active soon after an outage begins,
 //! and that no outage activates it for a healthy site.
 
+use std::collections::BTreeSet;
+
 use leasehold_ledger::command::Command;
 use leasehold_ledger::id::SiteName;
 use leasehold_ledger::{ActivationCause, SetState};
@@ -16,6 +18,16 @@ use crate::world::SimWorld;
 
 /// How long a leader takes to report the time to the ledger's clock, and to commit that.
 const CLOCK_ADVANCE_DELAY: TrueTime = 2_500 * MS;
+
+/// What the checks of the backup set remember.
+#[derive(Debug, Default)]
+pub(crate) struct BackupWatch {
+    /// Why the backup set was active after the last command.
+    causes: BTreeSet<ActivationCause>,
+    /// The number and activation delay of an outage whose backup set is not active yet, and
+    /// since when there has been a working leader during it.
+    pending: Option<((u64, u64), TrueTime)>,
+}
 
 impl SimWorld {
     /// Appends the command for an order, or retries in 200 ms if there is no leader.
@@ -67,16 +79,16 @@ impl SimWorld {
         self.save_stale_sets();
         let outage = if self.has_working_leader() { self.outage_without_backup() } else { None };
         let Some(outage) = outage else {
-            self.backup_pending = None;
+            self.backup_watch.pending = None;
             return;
         };
         // New timings bring another delay, which the leader needs time to act on.
         let delay_ms = self.raft.ledger.activation_delay_ms(&self.entitlements.backup_set());
-        let since = match self.backup_pending {
+        let since = match self.backup_watch.pending {
             Some((pending, since)) if pending == (outage, delay_ms) => since,
             Some(_) | None => self.now,
         };
-        self.backup_pending = Some(((outage, delay_ms), since));
+        self.backup_watch.pending = Some(((outage, delay_ms), since));
         // The delay is measured by the ledger's clock, which may run slower than true time.
         let timings = self.plan.timings;
         let stretched_ms = timings.extend_for_drift(timings.extend_for_drift(delay_ms));
@@ -94,13 +106,13 @@ impl SimWorld {
     /// Saves the license sets for the two mutations that give grantors outdated ones.
     fn save_stale_sets(&mut self) {
         if self.mutation == Some(Mutation::DrainingSetGranted) && self.is_backup_active() {
-            self.stale_sets = Some(self.raft.ledger.sets().clone());
+            self.forged.stale_sets = Some(self.raft.ledger.sets().clone());
         }
         if self.mutation == Some(Mutation::DenialsByOldSets)
-            && self.stale_sets.is_none()
+            && self.forged.stale_sets.is_none()
             && self.raft.ledger.entitlement_serial().is_some()
         {
-            self.stale_sets = Some(self.raft.ledger.sets().clone());
+            self.forged.stale_sets = Some(self.raft.ledger.sets().clone());
         }
     }
 
@@ -123,12 +135,12 @@ impl SimWorld {
             let ActivationCause::Outage { site, .. } = cause else { return false };
             ledger.sites().any(|(name, site_state)| name == site && site_state.is_healthy)
         };
-        let mut new_causes = causes.difference(&self.backup_causes);
+        let mut new_causes = causes.difference(&self.backup_watch.causes);
         if let Some(cause) = new_causes.find(|cause| is_for_healthy_site(cause)) {
             let violation = format!("a backup set became active for a healthy site: {cause:?}");
             self.record_violation(violation);
         }
-        self.backup_causes = causes;
+        self.backup_watch.causes = causes;
     }
 
     /// The number of an outage for which the backup set must become active, while it is still on

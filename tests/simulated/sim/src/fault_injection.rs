@@ -49,9 +49,9 @@ impl SimWorld {
                 self.event_counts.count(&format!("fault partition, engine from node{direction}"));
                 let engine = NetworkPeer::Engine(engine);
                 let machine = NetworkPeer::Machine(machine);
-                self.partitions.partition(machine, engine, self.now + lasts);
+                self.network.partitions.partition(machine, engine, self.now + lasts);
                 if !is_one_way {
-                    self.partitions.partition(engine, machine, self.now + lasts);
+                    self.network.partitions.partition(engine, machine, self.now + lasts);
                 }
             }
             SimFault::LeaderChange => {
@@ -328,10 +328,10 @@ impl SimWorld {
             let isolated = NetworkPeer::Machine(machine);
             let other = NetworkPeer::Machine(other);
             if !is_one_way || is_outward {
-                self.partitions.partition(isolated, other, until);
+                self.network.partitions.partition(isolated, other, until);
             }
             if !is_one_way || !is_outward {
-                self.partitions.partition(other, isolated, until);
+                self.network.partitions.partition(other, isolated, until);
             }
         }
         if with_engines {
@@ -371,8 +371,8 @@ impl SimWorld {
     }
 
     fn partition_both_ways(&mut self, first: NetworkPeer, second: NetworkPeer, until: TrueTime) {
-        self.partitions.partition(first, second, until);
-        self.partitions.partition(second, first, until);
+        self.network.partitions.partition(first, second, until);
+        self.network.partitions.partition(second, first, until);
     }
 
     /// Partitions the machines that have a bit in `group_mask` from the others.

@@ -30,6 +30,25 @@ pub(crate) const WAIT_MS: u64 = 5_000;
 const PASSES: usize = 2;
 const CHAINED_SWITCHES_MAX: u64 = 8;
 
+/// What the final check waits for, and how far it has come.
+#[derive(Debug, Default)]
+pub(crate) struct FinalCheck {
+    /// The value of `count_drawable_pools` when the final check asked for all free units.
+    drawable_pools_at_request: usize,
+    /// Whether running calls were being switched to other pools at that time, or since.
+    pub(crate) has_switched_since_request: bool,
+    /// Whether it has asked a second time because a backup set was active.
+    has_asked_again: bool,
+    /// When an engine last got a grant that it neither uses nor gives back.
+    pub(crate) grant_abandoned_at: TrueTime,
+    /// When the final check of all units began.
+    accounting_started_at: Option<TrueTime>,
+    /// Since when that check waits only for the answers to operations.
+    operations_awaited_since: Option<TrueTime>,
+    /// When the leader last allocated units that no grantor had asked for.
+    pub(crate) preallocated_at: TrueTime,
+}
+
 impl SimWorld {
     pub(crate) fn schedule_final_check(&mut self, at: TrueTime, step: FinalCheckStep) {
         self.queue.push(at, SimEvent::FinalCheck(step));
@@ -54,7 +73,7 @@ impl SimWorld {
         if self.plan.has_lasting_faults {
             self.leave_faults_in_place();
         } else {
-            self.partitions.heal(self.now);
+            self.network.partitions.heal(self.now);
         }
         self.is_healed = true;
         if self.plan.network.speed_up() {
@@ -131,9 +150,9 @@ impl SimWorld {
     /// Checks that all units are accounted for. If the cluster may still be recovering, the check
     /// is postponed, but only for a limited time.
     fn check_accounting(&mut self) {
-        let awaited_since = self.operations_awaited_since.take().unwrap_or(self.now);
+        let awaited_since = self.final_check.operations_awaited_since.take().unwrap_or(self.now);
         let recovered_at =
-            self.plan.heal_at.max(self.grant_abandoned_at) + self.plan.recovery_time();
+            self.plan.heal_at.max(self.final_check.grant_abandoned_at) + self.plan.recovery_time();
         if recovered_at > self.now {
             self.schedule_final_check(recovered_at, FinalCheckStep::CheckAccounting);
             return;
@@ -167,12 +186,12 @@ impl SimWorld {
         self.check_policy_confirmed();
         // A grantor may not have the answer to its last operation yet. That is no leak, so wait for
         // it, and for the operations that begin meanwhile.
-        self.accounting_started_at.get_or_insert(self.now);
-        let is_preallocation_in_flight = self.now < self.preallocated_at + SECOND;
+        self.final_check.accounting_started_at.get_or_insert(self.now);
+        let is_preallocation_in_flight = self.now < self.final_check.preallocated_at + SECOND;
         if (self.has_operation_in_flight() || is_preallocation_in_flight)
             && awaited_since + 5 * SECOND > self.now
         {
-            self.operations_awaited_since = Some(awaited_since);
+            self.final_check.operations_awaited_since = Some(awaited_since);
             self.schedule_final_check(self.now + 10 * MS, FinalCheckStep::CheckAccounting);
             return;
         }
@@ -184,7 +203,7 @@ impl SimWorld {
     /// a checkout's lifetime, and may not go on forever.
     pub(crate) fn is_switching_pools(&self) -> bool {
         let lifetime = self.plan.timings.extend_for_drift(self.ledger_steady_ms()) * MS;
-        let started_at = self.accounting_started_at.unwrap_or(self.now);
+        let started_at = self.final_check.accounting_started_at.unwrap_or(self.now);
         self.has_recent_pool_switch() && self.now < started_at + 4 * lifetime
     }
 
@@ -234,8 +253,8 @@ impl SimWorld {
             return;
         }
         self.trace(|| format!("somebody asks for all that is free: {lines:?}"));
-        self.drawable_pools_at_request = self.count_drawable_pools();
-        self.has_switched_since_request = self.is_switching_pools();
+        self.final_check.drawable_pools_at_request = self.count_drawable_pools();
+        self.final_check.has_switched_since_request = self.is_switching_pools();
         let item = self.probe(pass, lines);
         self.start_checkout(prober, item, node);
         self.set_engine_wake(prober);
@@ -276,7 +295,7 @@ impl SimWorld {
             // A running call has got some of the free units. Its own units are about to become free
             // instead, so retry.
             EngineStage::Idle { .. } | EngineStage::Requesting(_)
-                if self.has_switched_since_request || self.is_switching_pools() =>
+                if self.final_check.has_switched_since_request || self.is_switching_pools() =>
             {
                 self.event_counts.count("a free unit went to a running call");
                 self.schedule_final_check(
@@ -286,7 +305,7 @@ impl SimWorld {
             }
             // The pools that may be drawn from have changed since the request, so retry.
             EngineStage::Idle { .. } | EngineStage::Requesting(_)
-                if self.count_drawable_pools() != self.drawable_pools_at_request =>
+                if self.count_drawable_pools() != self.final_check.drawable_pools_at_request =>
             {
                 self.event_counts
                     .count("a backup set went on standby while a request waited for it");
@@ -297,8 +316,10 @@ impl SimWorld {
             }
             // While another site's backup set is active, a caller is sent there, and does not wait for
             // a unit that is just being returned.
-            EngineStage::Idle { .. } if self.is_backup_active() && !self.has_asked_again => {
-                self.has_asked_again = true;
+            EngineStage::Idle { .. }
+                if self.is_backup_active() && !self.final_check.has_asked_again =>
+            {
+                self.final_check.has_asked_again = true;
                 self.event_counts.count("a request for all free units was referred");
                 self.schedule_final_check(
                     self.now + SECOND,

@@ -62,7 +62,7 @@ impl SimWorld {
             self.machines[machine].process.is_some_and(|process| !self.is_paused(process));
         let is_cut_off = self.raft.leader.map(|leader| {
             let leader = NetworkPeer::Machine(self.processes[leader].machine);
-            self.partitions.is_partitioned(NetworkPeer::Machine(machine), leader, now)
+            self.network.partitions.is_partitioned(NetworkPeer::Machine(machine), leader, now)
         });
         let health = &mut self.machines[machine].health;
         let is_silent = !is_awake || is_cut_off.unwrap_or(health.silent_since.is_some());
@@ -118,8 +118,8 @@ impl SimWorld {
         }
         let node_peer = NetworkPeer::Machine(machine);
         let leader_peer = NetworkPeer::Machine(self.processes[leader].machine);
-        let is_one_way = self.partitions.is_partitioned(leader_peer, node_peer, self.now)
-            && !self.partitions.is_partitioned(node_peer, leader_peer, self.now);
+        let is_one_way = self.network.partitions.is_partitioned(leader_peer, node_peer, self.now)
+            && !self.network.partitions.is_partitioned(node_peer, leader_peer, self.now);
         is_one_way.then_some(leader)
     }
 

@@ -39,7 +39,7 @@ impl SimWorld {
             NetworkPeer::Machine(machine) => outsiders.contains(&machine),
             NetworkPeer::Engine(_) => !heals_engines && !outsiders.is_empty() && peer != prober,
         };
-        self.partitions.prolong(self.now, FOR_GOOD, |from, to| stays(from) || stays(to));
+        self.network.partitions.prolong(self.now, FOR_GOOD, |from, to| stays(from) || stays(to));
         if self
             .raft
             .leader

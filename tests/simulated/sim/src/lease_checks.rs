@@ -7,7 +7,7 @@
 //! pool for one epoch of its lease. It is frozen when that lease ends.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use leasehold_analysis::explain::check_denial;
 use leasehold_grantor::message::{CheckoutLifetime, GrantorEffect, GrantorResponse};
@@ -28,6 +28,23 @@ use crate::world::SimWorld;
 /// How long a healthy node may take to learn that a pool may not be granted from any more. A
 /// heartbeat tells it.
 const POOL_CLOSE_DELAY: TrueTime = 3 * SECOND;
+
+/// What the checks remember of leases, pools and moves.
+#[derive(Debug, Default)]
+pub(crate) struct LeaseHistory {
+    /// When the ledger last moved each checkout.
+    pub(crate) moved_at: BTreeMap<CheckoutId, TrueTime>,
+    /// The checkouts that were reclaimed, with the allocations that their units came from.
+    reclaimed: BTreeSet<(CheckoutId, AllocationId)>,
+    /// Allocations that no node may grant from any more.
+    pub(crate) ended_allocations: BTreeSet<AllocationId>,
+    /// Epochs in which this is true for all allocations.
+    pub(crate) ended_epochs: BTreeSet<Epoch>,
+    /// Since when a pool has had more units allocated than entitled, or has been closed.
+    pool_closed_since: BTreeMap<PoolId, TrueTime>,
+    /// The ledger's version at which that was last so, or ended.
+    pool_closed_until: BTreeMap<PoolId, u64>,
+}
 
 impl SimWorld {
     /// Records what a committed command has changed, for later checks, and checks its effects.
@@ -107,12 +124,12 @@ impl SimWorld {
         let closed =
             ledger.pools().iter().filter(|(_, pool)| pool.reserve < 0 || !is_grantable(pool));
         let closed: Vec<PoolId> = closed.map(|(id, _)| *id).collect();
-        for pool in self.pool_closed_since.keys().chain(&closed) {
-            self.pool_closed_until.insert(*pool, ledger.version());
+        for pool in self.leases.pool_closed_since.keys().chain(&closed) {
+            self.leases.pool_closed_until.insert(*pool, ledger.version());
         }
-        self.pool_closed_since.retain(|pool, _| closed.contains(pool));
+        self.leases.pool_closed_since.retain(|pool, _| closed.contains(pool));
         for pool in closed {
-            self.pool_closed_since.entry(pool).or_insert(self.now);
+            self.leases.pool_closed_since.entry(pool).or_insert(self.now);
         }
     }
 
@@ -170,7 +187,7 @@ impl SimWorld {
             .map(|(id, allocation)| (*id, allocation.node, allocation.epoch, allocation.units))
             .collect();
         for (id, node, epoch, units) in ended {
-            if !self.ended_allocations.insert(id) {
+            if !self.leases.ended_allocations.insert(id) {
                 continue;
             }
             // The epoch is over only when the node may grant none of its units any more. It may
@@ -182,7 +199,7 @@ impl SimWorld {
                 .allocations()
                 .any(|(_, other)| other.epoch == epoch && other.state == maybe_live_state);
             if !may_still_grant && !is_epoch_live {
-                self.ended_epochs.insert(epoch);
+                self.leases.ended_epochs.insert(epoch);
             }
             // An allocation without units has no holder that could grant from it.
             if !units.is_zero() {
@@ -210,7 +227,7 @@ impl SimWorld {
 
     /// Checks that no grantor would grant from this allocation if an engine asked now.
     fn check_holders(&mut self, allocation: AllocationId, epoch: Epoch) {
-        let is_epoch_over = self.ended_epochs.contains(&epoch);
+        let is_epoch_over = self.leases.ended_epochs.contains(&epoch);
         for process in 0..self.processes.len() {
             let now = self.clock_of(process);
             let state = &self.processes[process];
@@ -246,13 +263,13 @@ impl SimWorld {
             | AllocationAction::HandOver { checkout, .. } = action
                 && *outcome == ActionOutcome::Done
             {
-                let checkout = self.aliases.get(checkout).copied().unwrap_or(*checkout);
-                self.moved_at.insert(checkout, self.now);
+                let checkout = self.forged.aliases.get(checkout).copied().unwrap_or(*checkout);
+                self.leases.moved_at.insert(checkout, self.now);
             }
             if let AllocationAction::Reclaim { checkout, lines, .. } = action
                 && *outcome == ActionOutcome::Done
             {
-                let real_id = self.aliases.get(checkout).copied().unwrap_or(*checkout);
+                let real_id = self.forged.aliases.get(checkout).copied().unwrap_or(*checkout);
                 // After a merge, two lines of a receipt may lead to one allocation.
                 let mut by_source: BTreeMap<AllocationId, u64> = BTreeMap::new();
                 for AllocationLine { allocation, units } in lines {
@@ -262,8 +279,8 @@ impl SimWorld {
                 for (source, units) in by_source {
                     self.record_reclaimed_call(real_id, source);
                     // A reclaim that names a live allocation takes nothing, so a later one is the first.
-                    let is_first = self.ended_allocations.contains(&source)
-                        && self.reclaimed.insert((real_id, source));
+                    let is_first = self.leases.ended_allocations.contains(&source)
+                        && self.leases.reclaimed.insert((real_id, source));
                     let units = if is_first { units } else { 0 };
                     *reclaimable.entry(source).or_default() += units;
                 }
@@ -272,9 +289,9 @@ impl SimWorld {
             if let AllocationAction::Merge { checkout, .. } = action
                 && let ActionOutcome::Merged { into } = outcome
             {
-                let real_id = self.aliases.get(checkout).copied().unwrap_or(*checkout);
+                let real_id = self.forged.aliases.get(checkout).copied().unwrap_or(*checkout);
                 for allocation in into {
-                    self.reclaimed.remove(&(real_id, *allocation));
+                    self.leases.reclaimed.remove(&(real_id, *allocation));
                 }
             }
         }
@@ -289,7 +306,7 @@ impl SimWorld {
             };
             let taken = units(before).saturating_sub(units(&self.raft.ledger));
             // The same operation may return units of an allocation that is still live.
-            let is_frozen = self.ended_allocations.contains(allocation);
+            let is_frozen = self.leases.ended_allocations.contains(allocation);
             if is_frozen && taken > *max_units {
                 self.record_violation(format!(
                     "double use: {taken} units were reclaimed from allocation {allocation}, \
@@ -345,7 +362,7 @@ impl SimWorld {
             return;
         }
         let epoch = self.processes[process].grantor.status().epoch;
-        if let Some(epoch) = epoch.filter(|epoch| self.ended_epochs.contains(epoch)) {
+        if let Some(epoch) = epoch.filter(|epoch| self.leases.ended_epochs.contains(epoch)) {
             let node = self.processes[process].node;
             self.record_violation(format!(
                 "node {node} grants although its lease, epoch {epoch}, is over"
@@ -431,7 +448,7 @@ impl SimWorld {
             let is_open = (!is_divided || state.grantor.synced_version() == ledger.version())
                 && ledger.sets().check_draw(&pool.spec, site).is_ok()
                 && !view.overdrawn.contains(&allocation.pool)
-                && self.pool_closed_until.get(&allocation.pool.whole())
+                && self.leases.pool_closed_until.get(&allocation.pool.whole())
                     <= Some(&state.grantor.synced_version());
             // An isolated node answers `CutOff` even if the engine is too new for its sets.
             let set = ledger.sets().get(&pool.spec.set);
@@ -459,8 +476,10 @@ impl SimWorld {
     /// Checks that a grantor grants no units that the ledger has frozen for good.
     fn check_frozen_lines(&mut self, process: ProcessIndex, receipt: &[u8]) {
         let Ok(receipt) = self.receipt_keys.open(receipt) else { return };
-        if let Some(line) =
-            receipt.lines.iter().find(|line| self.ended_allocations.contains(&line.allocation))
+        if let Some(line) = receipt
+            .lines
+            .iter()
+            .find(|line| self.leases.ended_allocations.contains(&line.allocation))
         {
             let node = self.processes[process].node;
             let allocation = line.allocation;
@@ -478,7 +497,8 @@ impl SimWorld {
         // A heartbeat, which is not recorded, may have activated a backup set.
         self.record_closed_pools();
         for line in receipt.lines.iter() {
-            let Some(closed_since) = self.pool_closed_since.get(&line.pool.whole()).copied() else {
+            let Some(closed_since) = self.leases.pool_closed_since.get(&line.pool.whole()).copied()
+            else {
                 continue;
             };
             if ready_since <= closed_since && closed_since + POOL_CLOSE_DELAY < self.now {

@@ -6,11 +6,13 @@
 //! The simulator passes each such message through a function of this file. Unless the run has the
 //! matching mutation, the message stays unchanged.
 
+use std::collections::BTreeMap;
+
 use leasehold_ledger::command::{AllocationAction, Command, CommandOutcome};
 use leasehold_ledger::id::CheckoutId;
 use leasehold_ledger::testing::fixture::set_level;
 use leasehold_ledger::units::Units;
-use leasehold_ledger::{AllocationState, Ledger, Level, NodeView};
+use leasehold_ledger::{AllocationState, Ledger, Level, NodeView, SetTable};
 use leasehold_machines::LeaderRequest;
 use leasehold_messages::{OpenLeaseOutcome, OpenLeaseResponse, OperationResponse, PeerResponse};
 
@@ -20,6 +22,19 @@ use crate::world::SimWorld;
 
 /// Views are changed only from this version of the ledger on, because units must be granted first.
 const MIN_MUTATED_VERSION: u64 = 40;
+
+/// What mutations remember.
+#[derive(Debug, Default)]
+pub(crate) struct ForgedState {
+    /// For the mutation `ReclaimedTwice`, which gives checkouts other ids: the real id of each
+    /// alias.
+    pub(crate) aliases: BTreeMap<CheckoutId, CheckoutId>,
+    /// The previous snapshot, for the mutation `StaleSnapshotRestored`.
+    pub(crate) old_snapshot: Option<Ledger>,
+    /// License sets as they were earlier, for the mutations `DrainingSetGranted` and
+    /// `DenialsByOldSets`.
+    pub(crate) stale_sets: Option<SetTable>,
+}
 
 impl SimWorld {
     /// Applies a committed command to the ledger that the checks read.
@@ -88,7 +103,7 @@ impl SimWorld {
         for action in actions {
             if let AllocationAction::Reclaim { checkout, .. } = action {
                 let alias = CheckoutId(self.rng.bytes16());
-                self.aliases.insert(alias, *checkout);
+                self.forged.aliases.insert(alias, *checkout);
                 *checkout = alias;
             }
         }
@@ -99,7 +114,7 @@ impl SimWorld {
         match self.mutation {
             Some(Mutation::ReclaimedTwice) => {
                 // The grantor knows the checkout by its real id, so undo the alias.
-                let real_id = |id| self.aliases.get(&id).copied().unwrap_or(id);
+                let real_id = |id| self.forged.aliases.get(&id).copied().unwrap_or(id);
                 for allocation in &mut view.allocations {
                     allocation.bound = allocation.bound.map(real_id);
                 }
@@ -204,7 +219,7 @@ impl SimWorld {
         if self.mutation != Some(Mutation::StaleSnapshotRestored) {
             return newest;
         }
-        self.old_snapshot.replace(newest.clone()).unwrap_or(newest)
+        self.forged.old_snapshot.replace(newest.clone()).unwrap_or(newest)
     }
 }
 

@@ -40,6 +40,14 @@ impl DeliveryOutcome {
     }
 }
 
+/// The state of all links.
+#[derive(Debug, Default)]
+pub(crate) struct SimNetwork {
+    pub(crate) partitions: PartitionTable,
+    /// For each sender and receiver: the latest arrival of a message so far. It shows reordering.
+    pub(crate) last_arrival: BTreeMap<(NetworkPeer, NetworkPeer), TrueTime>,
+}
+
 /// For each pair of sender and receiver: until when their link is partitioned.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PartitionTable(BTreeMap<(NetworkPeer, NetworkPeer), TrueTime>);
@@ -158,7 +166,7 @@ impl SimWorld {
         delay: DelayRange,
         event: &SimEvent,
     ) -> DeliveryOutcome {
-        if self.partitions.is_partitioned(from, to, self.now) {
+        if self.network.partitions.is_partitioned(from, to, self.now) {
             self.event_counts.count("fault message cut off");
             return DeliveryOutcome::Partitioned;
         }
@@ -184,7 +192,7 @@ impl SimWorld {
                 // A long delay is a fault, too, so it ends when all faults are healed.
                 at = at.min(self.plan.heal_at.max(self.now + delay.max));
             }
-            let latest_arrival = self.last_arrival.entry((from, to)).or_default();
+            let latest_arrival = self.network.last_arrival.entry((from, to)).or_default();
             if at < *latest_arrival {
                 self.event_counts.count("fault message overtook another");
             }

@@ -274,8 +274,8 @@ impl SimWorld {
     pub(crate) fn is_connected(&self, first: MachineIndex, second: MachineIndex) -> bool {
         let first = NetworkPeer::Machine(first);
         let second = NetworkPeer::Machine(second);
-        !self.partitions.is_partitioned(first, second, self.now)
-            && !self.partitions.is_partitioned(second, first, self.now)
+        !self.network.partitions.is_partitioned(first, second, self.now)
+            && !self.network.partitions.is_partitioned(second, first, self.now)
     }
 
     /// The process on a machine, if it runs and is not paused.

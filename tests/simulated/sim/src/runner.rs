@@ -82,6 +82,17 @@ impl SeedReport {
 }
 
 impl SeedsSummary {
+    /// For tests.
+    ///
+    /// # Panics
+    /// If a seed has failed. The message has the commands that replay each.
+    #[track_caller]
+    pub fn assert_no_failures(&self) {
+        let failures: Vec<String> =
+            self.failures.iter().map(SeedReport::describe_failure).collect();
+        assert!(failures.is_empty(), "{}", failures.join("\n"));
+    }
+
     fn add(&mut self, report: &SeedReport) {
         self.seeds += 1;
         self.event_counts.merge(&report.event_counts);

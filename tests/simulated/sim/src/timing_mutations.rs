@@ -49,12 +49,12 @@ impl SimWorld {
             Some(Mutation::DrainingSetGranted) => {
                 let backup = catalog.sets.get(&self.entitlements.backup_set());
                 let is_draining = backup.is_some_and(|set| set.state == SetState::Draining);
-                if is_draining && let Some(sets) = &self.stale_sets {
+                if is_draining && let Some(sets) = &self.forged.stale_sets {
                     catalog.sets = sets.clone();
                 }
             }
             Some(Mutation::DenialsByOldSets) => {
-                if let Some(sets) = &self.stale_sets {
+                if let Some(sets) = &self.forged.stale_sets {
                     catalog.sets = sets.clone();
                 }
             }

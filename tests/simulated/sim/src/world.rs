@@ -6,29 +6,28 @@
 //! A machine is a computer with a clock and a disk. A process is one run of a node on it. An engine
 //! is a client that checks out licenses for its calls.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use leasehold_grantor::AutonomyRecord;
 use leasehold_grantor::receipt::ReceiptKeyring;
+use leasehold_ledger::Ledger;
 use leasehold_ledger::command::Command;
-use leasehold_ledger::id::{
-    AllocationId, CheckoutId, Epoch, FeatureId, NodeId, PoolId, ProcessId, SiteName,
-};
+use leasehold_ledger::id::{NodeId, ProcessId, SiteName};
 use leasehold_ledger::time::Moment;
-use leasehold_ledger::{ActivationCause, Ledger, SetTable};
 use leasehold_machines::clock::{LocalClock, MS, NOON_TO_MIDNIGHT_MS, SECOND, TrueTime};
 use leasehold_machines::commands::{admission_commands, node_name, receipt_keys};
 use leasehold_machines::{EventQueue, NodeRole};
-use leasehold_types::entitlement::Date;
 
 use crate::checkers::CheckerNotes;
 use crate::engine::{EngineStage, NodeSlot, SimEngine};
 use crate::entitlements::EntitlementGenerator;
 use crate::event::{EngineIndex, FinalCheckStep, MachineIndex, ProcessIndex, RpcId, SimEvent};
 use crate::event_counts::EventCounts;
+use crate::failover::BackupWatch;
+use crate::final_check::FinalCheck;
 use crate::health::MachineHealth;
+use crate::lease_checks::LeaseHistory;
+use crate::message_mutations::ForgedState;
 use crate::mutation::Mutation;
-use crate::network::{NetworkPeer, PartitionTable};
+use crate::network::SimNetwork;
 use crate::plan::{FaultProfile, RunPlan};
 use crate::process::SimProcess;
 use crate::raft::AbstractRaft;
@@ -51,31 +50,14 @@ pub(crate) struct SimWorld {
     pub(crate) processes: Vec<SimProcess>,
     pub(crate) engines: Vec<SimEngine>,
     pub(crate) sdk: Option<SdkProgram>,
-    pub(crate) partitions: PartitionTable,
-    /// For each sender and receiver: the latest arrival of a message so far. It shows reordering.
-    pub(crate) last_arrival: BTreeMap<(NetworkPeer, NetworkPeer), TrueTime>,
     /// Whether all faults have ended, so that the final check has begun.
     pub(crate) is_healed: bool,
     /// The members whose faults stay after that.
     pub(crate) outsiders: Vec<MachineIndex>,
     pub(crate) entitlements: EntitlementGenerator,
-    /// What engines ask for: see the methods of [`EntitlementGenerator`] with the same names.
-    pub(crate) features: Vec<FeatureId>,
-    pub(crate) denied_features: Vec<FeatureId>,
-    pub(crate) unmaintained_build: Date,
     /// Lets the checks read the receipts that engines hold.
     pub(crate) receipt_keys: ReceiptKeyring,
     pub(crate) mutation: Option<Mutation>,
-    /// For the mutation `ReclaimedTwice`, which gives checkouts other ids: the real id of each
-    /// alias.
-    pub(crate) aliases: BTreeMap<CheckoutId, CheckoutId>,
-    /// The previous snapshot, for the mutation `StaleSnapshotRestored`.
-    pub(crate) old_snapshot: Option<Ledger>,
-    /// License sets as they were earlier, for the mutations `DrainingSetGranted` and
-    /// `DenialsByOldSets`.
-    pub(crate) stale_sets: Option<SetTable>,
-    /// Why the backup set was active after the last command.
-    pub(crate) backup_causes: BTreeSet<ActivationCause>,
     /// The first broken rule. It ends the run.
     pub(crate) violation: Option<String>,
     /// Lines of the trace, if one is kept.
@@ -85,38 +67,14 @@ pub(crate) struct SimWorld {
     pub(crate) lost_calls: Vec<String>,
     /// The largest excess of a pool's units in use over its allocated units.
     pub(crate) over_issued: u64,
-    /// When the ledger last moved each checkout.
-    pub(crate) moved_at: BTreeMap<CheckoutId, TrueTime>,
-    /// The checkouts that were reclaimed, with the allocations that their units came from.
-    pub(crate) reclaimed: BTreeSet<(CheckoutId, AllocationId)>,
-    /// Allocations that no node may grant from any more.
-    pub(crate) ended_allocations: BTreeSet<AllocationId>,
-    /// Epochs in which this is true for all allocations.
-    pub(crate) ended_epochs: BTreeSet<Epoch>,
-    /// Since when a pool has had more units allocated than entitled, or has been closed.
-    pub(crate) pool_closed_since: BTreeMap<PoolId, TrueTime>,
-    /// The ledger's version at which that was last so, or ended.
-    pub(crate) pool_closed_until: BTreeMap<PoolId, u64>,
-    /// The value of `count_drawable_pools` when the final check asked for all free units.
-    pub(crate) drawable_pools_at_request: usize,
-    /// Whether running calls were being switched to other pools at that time, or since.
-    pub(crate) has_switched_since_request: bool,
-    /// Whether it has asked a second time because a backup set was active.
-    pub(crate) has_asked_again: bool,
-    /// When an engine last got a grant that it neither uses nor gives back.
-    pub(crate) grant_abandoned_at: TrueTime,
     pub(crate) tenants: TenantOracle,
     pub(crate) two_sites: TwoSiteOracle,
     pub(crate) fairness: FairnessTracker,
-    /// The number and activation delay of an outage whose backup set is not active yet, and
-    /// since when there has been a working leader during it.
-    pub(crate) backup_pending: Option<((u64, u64), TrueTime)>,
-    /// When the final check of all units began.
-    pub(crate) accounting_started_at: Option<TrueTime>,
-    /// Since when that check waits only for the answers to operations.
-    pub(crate) operations_awaited_since: Option<TrueTime>,
-    /// When the leader last allocated units that no grantor had asked for.
-    pub(crate) preallocated_at: TrueTime,
+    pub(crate) network: SimNetwork,
+    pub(crate) forged: ForgedState,
+    pub(crate) leases: LeaseHistory,
+    pub(crate) backup_watch: BackupWatch,
+    pub(crate) final_check: FinalCheck,
     pub(crate) is_finished: bool,
     last_rpc_id: RpcId,
 }
@@ -183,42 +141,24 @@ impl SimWorld {
             processes: Vec::new(),
             engines: Vec::new(),
             sdk: None,
-            partitions: PartitionTable::default(),
-            last_arrival: BTreeMap::new(),
             is_healed: false,
             outsiders: Vec::new(),
-            features: entitlements.features(),
-            denied_features: entitlements.denied_features(),
-            unmaintained_build: entitlements.unmaintained_build(),
             receipt_keys: receipt_keys(),
             entitlements,
             mutation,
-            aliases: BTreeMap::new(),
-            old_snapshot: None,
-            stale_sets: None,
-            backup_causes: BTreeSet::new(),
             violation: None,
             trace_lines: is_traced.then(Vec::new),
             notes: CheckerNotes::default(),
             lost_calls: Vec::new(),
             over_issued: 0,
-            moved_at: BTreeMap::new(),
-            reclaimed: BTreeSet::new(),
-            ended_allocations: BTreeSet::new(),
-            ended_epochs: BTreeSet::new(),
-            pool_closed_since: BTreeMap::new(),
-            pool_closed_until: BTreeMap::new(),
-            drawable_pools_at_request: 0,
-            has_switched_since_request: false,
-            has_asked_again: false,
-            grant_abandoned_at: 0,
             tenants: TenantOracle::new(seed),
             two_sites: TwoSiteOracle::default(),
             fairness: FairnessTracker::default(),
-            backup_pending: None,
-            accounting_started_at: None,
-            operations_awaited_since: None,
-            preallocated_at: 0,
+            network: SimNetwork::default(),
+            forged: ForgedState::default(),
+            leases: LeaseHistory::default(),
+            backup_watch: BackupWatch::default(),
+            final_check: FinalCheck::default(),
             is_finished: false,
             last_rpc_id: 0,
             plan,
@@ -323,7 +263,7 @@ impl SimWorld {
             avoid_until: vec![Moment::default(); nodes.len()],
             nodes: nodes.into_iter().map(|(_, _, node)| node).collect(),
             stage: EngineStage::Idle { until },
-            rpcs_in_flight: BTreeMap::new(),
+            rpcs_in_flight: Default::default(),
             accepts_late_responses: self.rng.chance_per_mille(300),
             wake_at: None,
             lapsed: None,

@@ -105,8 +105,8 @@ impl SimJob {
                 let first_seed = first_seed.parse().ok()?;
                 Some(Self::Mutations { first_seed, mutations, results: results_file(rest)? })
             }
-            [option, range, rest @ ..] if LAYERS.iter().any(|layer| layer.option == *option) => {
-                let layer = LAYERS.iter().find(|layer| layer.option == *option)?;
+            [option, range, rest @ ..] if LAYERS.iter().any(|layer| layer.0 == *option) => {
+                let layer = LAYERS.iter().find(|layer| layer.0 == *option)?;
                 let (time_limit, rest) = match rest {
                     ["--minutes", minutes, rest @ ..] => {
                         (Duration::from_mins(minutes.parse().ok()?), rest)
@@ -175,90 +175,38 @@ fn run_crowd(size: CrowdSize) -> Result<ExitCode> {
     Ok(if report.violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// A simulation that can run many seeds.
-struct SimLayer {
-    option: &'static str,
-    name: &'static str,
-    run: fn(Range<u64>, SeedProgressFn<'_>) -> SeedsSummary,
-    results: fn(LayerResults, &SeedsSummary) -> LayerResults,
-    /// Whether each kind of event must have occurred at the end of a long run.
-    requires_all_kinds: bool,
-}
+/// A simulation that can run many seeds: its option, the name of its results, and how it gets them.
+type SimLayer = (
+    &'static str,
+    &'static str,
+    fn(Range<u64>, SeedProgressFn<'_>) -> SeedsSummary,
+    fn(LayerResults, &SeedsSummary) -> LayerResults,
+);
 
 static LAYERS: [SimLayer; 8] = [
-    SimLayer {
-        option: "--life",
-        name: "life",
-        run: life::run_many,
-        results: results::life,
-        requires_all_kinds: false,
-    },
-    SimLayer {
-        option: "--two-sites",
-        name: "two-sites",
-        run: run_two_sites_many,
-        results: results::simulation,
-        requires_all_kinds: false,
-    },
-    SimLayer {
-        option: "--service",
-        name: "service",
-        run: service::run_many,
-        results: results::service,
-        requires_all_kinds: false,
-    },
-    SimLayer {
-        option: "--tenants",
-        name: "tenants",
-        run: run_tenants_many,
-        results: results::tenants,
-        requires_all_kinds: true,
-    },
-    SimLayer {
-        option: "--seeds",
-        name: "simulation",
-        run: run_many,
-        results: results::simulation,
-        requires_all_kinds: true,
-    },
-    SimLayer {
-        option: "--metering",
-        name: "metering",
-        run: run_metering_many,
-        results: results::metering,
-        requires_all_kinds: false,
-    },
-    SimLayer {
-        option: "--vendor",
-        name: "vendor",
-        run: vendor::run_many,
-        results: results::vendor,
-        requires_all_kinds: false,
-    },
-    SimLayer {
-        option: "--history-check",
-        name: "history-check",
-        run: history_check::run_many,
-        results: results::history_check,
-        requires_all_kinds: false,
-    },
+    ("--seeds", "simulation", run_many, results::simulation),
+    ("--tenants", "tenants", run_tenants_many, results::tenants),
+    ("--two-sites", "two-sites", run_two_sites_many, results::simulation),
+    ("--metering", "metering", run_metering_many, results::metering),
+    ("--vendor", "vendor", vendor::run_many, results::vendor),
+    ("--history-check", "history-check", history_check::run_many, results::history_check),
+    ("--service", "service", service::run_many, results::service),
+    ("--life", "life", life::run_many, results::life),
 ];
 
 fn run_range(
-    layer: &SimLayer,
+    &(option, name, run, results): &SimLayer,
     range: &Range<u64>,
     time_limit: Duration,
     file: Option<&Path>,
 ) -> Result<ExitCode> {
-    let writer = ResultsWriter::start(layer.name, file);
+    let writer = ResultsWriter::start(name, file);
     let write = |summary: &SeedsSummary| {
         let end = range.start + summary.seeds;
-        writer.write(&format!("{} {}..{end}", layer.option, range.start), |header| {
-            (layer.results)(header, summary)
-        })
+        writer.write(&format!("{option} {}..{end}", range.start), |header| results(header, summary))
     };
     let printed_at = Mutex::new(Instant::now());
-    let summary = (layer.run)(range.clone(), &|report, summary| {
+    let summary = run(range.clone(), &|report, summary| {
         if report.violation.is_some() {
             log_progress(&report.describe_failure());
         }
@@ -283,7 +231,7 @@ fn run_range(
         ControlFlow::Continue(())
     });
     write(&summary)?;
-    print_summary(&summary, layer.requires_all_kinds)
+    print_summary(&summary, ["--seeds", "--tenants"].contains(&option))
 }
 
 fn log_progress(line: &str) {

@@ -69,7 +69,7 @@ impl SimWorld {
         let since = self.machines[machine]
             .health
             .awake_since?
-            .max(self.partitions.partitioned_until(link, NetworkPeer::Machine(machine)))
+            .max(self.network.partitions.partitioned_until(link, NetworkPeer::Machine(machine)))
             .max(self.engines[engine].last_message_fault_at.unwrap_or(0));
         (since <= self.now).then_some(since)
     }
@@ -147,7 +147,7 @@ impl SimWorld {
         }
         let ready_since = self.ready_since(holder)?;
         let link = (NetworkPeer::Machine(holder), NetworkPeer::Machine(to));
-        let since = ready_since.max(self.partitions.partitioned_until(link.0, link.1));
+        let since = ready_since.max(self.network.partitions.partitioned_until(link.0, link.1));
         // A process that can't vouch for its predecessor does not get that one's units.
         match health.replaced_at.filter(|at| at + self.license_time() > self.now) {
             Some(at) if autonomy_ms > 0 => Some(since.max(ends_after(at.max(since))?)),
@@ -158,7 +158,7 @@ impl SimWorld {
 
     /// The latest time at which a message of a silent machine may have arrived.
     fn last_message_from(&self, machine: MachineIndex) -> TrueTime {
-        let from_machine = self.last_arrival.iter().filter(|((from, to), _)| {
+        let from_machine = self.network.last_arrival.iter().filter(|((from, to), _)| {
             *from == NetworkPeer::Machine(machine) && matches!(to, NetworkPeer::Machine(_))
         });
         let may_be_late = self.machines[machine].health.last_message_fault_at.is_some();

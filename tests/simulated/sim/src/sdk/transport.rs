@@ -63,7 +63,7 @@ impl SimWorld {
         self.trace(|| format!("process {process} answers item {item}: {}", debug_line(&answer)));
         if matches!(answer, GrantorResponse::Granted { .. }) && self.is_healed {
             // All lines have hung up, and the SDK may have aborted the request.
-            self.grant_abandoned_at = self.now;
+            self.final_check.grant_abandoned_at = self.now;
         }
         let batches = &mut self.program().batches;
         let mut slots = batches.iter_mut().flat_map(|batch| &mut batch.answers);

@@ -127,7 +127,7 @@ impl SimWorld {
         if self.plan.has_unlimited_sets
             && self.processes[process].grantor.status().epoch.is_none()
             && let Ok(receipt) = self.receipt_keys.open(presented)
-            && self.ended_epochs.contains(&receipt.epoch)
+            && self.leases.ended_epochs.contains(&receipt.epoch)
             && let Some(call) = self.tenants.calls.get_mut(&receipt.checkout)
         {
             call.exceptions.unreported_in = Some(receipt.epoch);
@@ -140,7 +140,7 @@ impl SimWorld {
         if let Some(call) = self.tenants.calls.get_mut(&checkout)
             && ledger
                 .allocation(source)
-                .is_some_and(|held| !self.ended_epochs.contains(&held.epoch))
+                .is_some_and(|held| !self.leases.ended_epochs.contains(&held.epoch))
         {
             call.exceptions.unreported_until = ledger.version().checked_sub(1);
         }
@@ -164,7 +164,7 @@ impl SimWorld {
                 *unreported_in == epoch
                     || (call.epoch == epoch
                         && (self.plan.has_unlimited_sets
-                            || self.ended_epochs.contains(unreported_in)))
+                            || self.leases.ended_epochs.contains(unreported_in)))
             };
             if call.exceptions.unreported_in.take_if(is_reported).is_some() {
                 call.exceptions.unreported_until = state.grantor.synced_version().checked_sub(1);
@@ -227,7 +227,7 @@ impl SimWorld {
                 && other.epoch == receipt.epoch
                 && other.tag.tenant == receipt.tag.tenant
                 && !self.was_renewed_elsewhere(other.checkout, self.processes[process].machine)
-                && !self.moved_at.contains_key(&other.checkout)
+                && !self.leases.moved_at.contains_key(&other.checkout)
         });
         let all_lines: Vec<FeatureUnits> = local
             .flat_map(|other| &self.tenants.calls[&other.checkout].lines)

@@ -11,9 +11,11 @@ use leasehold_ledger::usage::journal::Journal;
 use leasehold_ledger::usage::{
     CounterValues, MeteredUsage, TenantUsage, UsageCounter, UsageCounts,
 };
+use leasehold_machines::commands::parse;
 use leasehold_types::entitlement::SetKind;
 
 use super::operators::UNDECLARED_TENANT;
+use crate::entitlements::FEATURES;
 use crate::mutation::Mutation;
 use crate::world::SimWorld;
 
@@ -22,7 +24,7 @@ impl SimWorld {
     fn work_of_each_tenant(&self) -> MeteredUsage {
         let mut counts = UsageCounts::default();
         let recognition = CounterValues::single(UsageCounter::Recognitions, 1);
-        counts.add(&self.features[0], SetKind::Production, &recognition);
+        counts.add(&parse(FEATURES[0]), SetKind::Production, &recognition);
         let mut work = MeteredUsage::default();
         self.tenants.granted_lines.keys().for_each(|tenant| work.add_usage(*tenant, &counts));
         work

@@ -116,6 +116,7 @@ impl SimWorld {
         self.event_counts.count("inherited units claimed");
         // Later, the call may be back with a new receipt for the same allocation.
         let has_just_moved = self
+            .leases
             .moved_at
             .get(&receipt.checkout)
             .is_some_and(|at| self.now < at + self.plan.min_lease_ms() * MS);

@@ -1,17 +1,16 @@
 //! Short runs of the history check, which compares the cluster's numbers with what engines saw.
 //! See `leasehold_sim::history_check`.
 
+use leasehold_sim::TO_THE_END;
 use leasehold_sim::history_check::{
     CountingMutation, FIRST_BURST_SEED, SCENARIO_KINDS, run, run_many,
 };
-use leasehold_sim::{SeedReport, TO_THE_END};
 
 #[test]
 #[ignore = "computes for long: make system-test"]
 fn each_number_agrees_with_what_engines_saw_or_is_marked_as_unknown() {
     let summary = run_many(0..2 * SCENARIO_KINDS, TO_THE_END);
-    let failures: Vec<_> = summary.failures.iter().map(SeedReport::describe_failure).collect();
-    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    summary.assert_no_failures();
     for kind in ["callers who went without, exact: true", "lost calls, exact: true", "outages"] {
         assert!(summary.event_counts.get(kind) > 0, "`{kind}` did not occur");
     }
@@ -56,6 +55,6 @@ fn the_checker_notices_each_wrong_way_to_count() {
 #[ignore = "computes for long: make system-test"]
 fn a_burst_set_bills_what_engines_use_above_the_bought_units() {
     let summary = run_many(FIRST_BURST_SEED..FIRST_BURST_SEED + SCENARIO_KINDS, TO_THE_END);
-    assert_eq!(summary.failures.first().map(SeedReport::describe_failure), None);
+    summary.assert_no_failures();
     assert!(summary.event_counts.get("burst in Rush: billed") > 0);
 }

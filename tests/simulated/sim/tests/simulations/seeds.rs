@@ -4,8 +4,8 @@
 //! `LEASEHOLD_SIM_SEEDS` sets the number of seeds. The default is 300.
 
 use leasehold_sim::{
-    FIRST_DENSE_SEED, FIRST_TENANT_SEED, SeedReport, SeedsSummary, TO_THE_END, missing_kinds,
-    run_many, run_tenants_many, run_traced, run_two_sites_many, unknown_kinds,
+    FIRST_DENSE_SEED, FIRST_TENANT_SEED, SeedsSummary, TO_THE_END, missing_kinds, run_many,
+    run_tenants_many, run_traced, run_two_sites_many, unknown_kinds,
 };
 
 /// Every frequent kind of event occurs in this many seeds.
@@ -17,8 +17,7 @@ const DENSE_SEEDS: u64 = 24;
 #[test]
 fn the_first_seeds_of_each_mode_break_no_rule() {
     for run_mode in [run_many, run_tenants_many, run_two_sites_many] {
-        let failures = run_mode(0..12, TO_THE_END).failures;
-        assert_eq!(failures.first().map(SeedReport::describe_failure), None);
+        run_mode(0..12, TO_THE_END).assert_no_failures();
     }
 }
 
@@ -47,17 +46,14 @@ fn dense_seeds_break_no_rule_and_serve_callers_while_faults_stay() {
 #[ignore = "computes for long: make system-test"]
 fn rare_histories_break_no_rule() {
     for seed in [27_286, 34_447, 39_370, 53_292, 55_679, 64_919, 71_666, 76_128, 78_831] {
-        let failures = run_many(seed..seed + 1, TO_THE_END).failures;
-        assert_eq!(failures.first().map(SeedReport::describe_failure), None);
+        run_many(seed..seed + 1, TO_THE_END).assert_no_failures();
     }
     for seed in [279, 341, 510, 528, 666, 1_183, 1_498, 1_965, 2_205, 3_193, 4_039, 5_738, 700_318]
     {
-        let failures = run_two_sites_many(seed..seed + 1, TO_THE_END).failures;
-        assert_eq!(failures.first().map(SeedReport::describe_failure), None);
+        run_two_sites_many(seed..seed + 1, TO_THE_END).assert_no_failures();
     }
     for seed in [2_049, 2_441, 3_870, 6_525] {
-        let failures = run_tenants_many(seed..seed + 1, TO_THE_END).failures;
-        assert_eq!(failures.first().map(SeedReport::describe_failure), None);
+        run_tenants_many(seed..seed + 1, TO_THE_END).assert_no_failures();
     }
 }
 
@@ -71,7 +67,7 @@ fn caps_reservations_and_evictions_hold_under_all_faults() {
 #[ignore = "computes for long: make system-test"]
 fn unlimited_units_are_granted_once_through_all_faults_and_restarts() {
     let summary = run_two_sites_many(0..80, TO_THE_END);
-    assert_eq!(summary.failures.first().map(SeedReport::describe_failure), None);
+    summary.assert_no_failures();
     for kind in [
         "resumed after a crash",
         "resumed after a planned stop",
@@ -88,8 +84,7 @@ fn require_success(summary: &SeedsSummary) {
     for (kind, times) in summary.event_counts.iter() {
         println!("{times:>10}  {kind}");
     }
-    let failures: Vec<String> = summary.failures.iter().map(SeedReport::describe_failure).collect();
-    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    summary.assert_no_failures();
     let none: [&str; 0] = [];
     assert_eq!(missing_kinds(summary), none, "kinds that never occurred in {seeds} seeds");
     assert_eq!(unknown_kinds(summary), none, "kinds that coverage.rs must list");

@@ -2,8 +2,8 @@
 //! test checks the product, and the other checks that the simulation detects each of its mutations.
 //! See `leasehold_sim::vendor`.
 
+use leasehold_sim::TO_THE_END;
 use leasehold_sim::vendor::{VendorMutation, run, run_many};
-use leasehold_sim::{SeedReport, TO_THE_END};
 
 const SEEDS: u64 = 4;
 /// The number of seeds that are tried to detect a missing rule.
@@ -16,8 +16,7 @@ fn licenses_lapse_after_sixty_days_without_contact_and_the_bill_is_right() {
     for (kind, times) in summary.event_counts.iter() {
         println!("{times:>10}  {kind}");
     }
-    let failures: Vec<String> = summary.failures.iter().map(SeedReport::describe_failure).collect();
-    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    summary.assert_no_failures();
     for kind in ["vendor contact restored", "vendor report sent again", "vendor reply settled"] {
         assert!(summary.event_counts.get(kind) > 0, "`{kind}` did not occur in {SEEDS} seeds");
     }

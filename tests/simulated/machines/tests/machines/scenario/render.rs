@@ -6,7 +6,7 @@
 //! *frozen* after that node's lease has ended. A *grantor* is the part of a node that grants them.
 
 use leasehold_grantor::GrantorStatus;
-use leasehold_grantor::receipt::Receipt;
+use leasehold_grantor::receipt::ReceiptLine;
 use leasehold_ledger::event::EventKind;
 use leasehold_ledger::id::{NodeId, PoolId};
 use leasehold_ledger::time::Moment;
@@ -17,12 +17,9 @@ pub(crate) fn time(ms: u64) -> String {
     format!("{}.{:03}", ms / 1_000, ms % 1_000)
 }
 
-pub(crate) fn receipt(ledger: &Ledger, receipt: &Receipt) -> String {
-    let lines: Vec<String> = receipt
-        .lines
-        .iter()
-        .map(|line| format!("{}={}", pool(ledger, line.pool), line.units))
-        .collect();
+pub(crate) fn receipt(ledger: &Ledger, lines: &[ReceiptLine]) -> String {
+    let lines: Vec<String> =
+        lines.iter().map(|line| format!("{}={}", pool(ledger, line.pool), line.units)).collect();
     lines.join(" ")
 }
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use leasehold_grantor::Grantor;
 use leasehold_grantor::message::{CheckoutItem, GrantorResponse};
-use leasehold_grantor::receipt::Receipt;
+use leasehold_grantor::receipt::{Receipt, ReceiptLine};
 use leasehold_ledger::command::{Command, CommandOutcome};
 use leasehold_ledger::id::{CheckoutId, ClientId, NodeId, PoolId, RequestId};
 use leasehold_ledger::time::{Moment, Now};
@@ -47,6 +47,8 @@ pub(super) struct ScenarioHooks;
 #[derive(Default)]
 struct ScenarioEngine {
     receipt: Option<Vec<u8>>,
+    /// What the receipt says.
+    lines: Vec<ReceiptLine>,
     /// When the engine sent the last request that was granted or renewed, and until when it may use
     /// the units.
     sent_ms: u64,
@@ -228,10 +230,10 @@ impl ScenarioWorld {
         let is_late = engine.valid_until_ms <= now_ms;
         let text = match answer {
             GrantorResponse::Granted { receipt, lifetime } => {
-                engine.receipt = Some(receipt.clone());
+                engine.hold(receipt);
                 engine.sent_ms = sent_ms;
                 engine.valid_until_ms = sent_ms + lifetime.valid_for_ms(Moment(now_ms));
-                let lines = render::receipt(self.cluster.ledger(), &open_receipt(receipt));
+                let lines = render::receipt(self.cluster.ledger(), &engine.lines);
                 format!("granted {lines}, valid {} ms", lifetime.valid_for_ms(Moment(now_ms)))
             }
             GrantorResponse::Renewed { .. } if is_late => "renewed too late".into(),
@@ -242,8 +244,8 @@ impl ScenarioWorld {
                 match receipt {
                     None => format!("renewed, valid {valid_for_ms} ms"),
                     Some(receipt) => {
-                        engine.receipt = Some(receipt.clone());
-                        let lines = render::receipt(self.cluster.ledger(), &open_receipt(receipt));
+                        engine.hold(receipt);
+                        let lines = render::receipt(self.cluster.ledger(), &engine.lines);
                         format!("renewed with a new receipt {lines}, valid {valid_for_ms} ms")
                     }
                 }
@@ -261,8 +263,7 @@ impl ScenarioWorld {
         let mut in_use: BTreeMap<PoolId, u64> = BTreeMap::new();
         let valid =
             self.engines.values().filter(|engine| engine.valid_until_ms > self.cluster.now_ms);
-        let valid_receipts = valid.filter_map(|engine| engine.receipt.as_ref());
-        for line in valid_receipts.flat_map(|receipt| open_receipt(receipt).lines.to_vec()) {
+        for line in valid.flat_map(|engine| &engine.lines) {
             *in_use.entry(line.pool.whole()).or_default() += line.units.get();
         }
         for (pool, total) in ledger.all_pool_totals() {
@@ -303,6 +304,9 @@ impl ScenarioWorld {
     }
 }
 
-fn open_receipt(receipt: &[u8]) -> Receipt {
-    Receipt::open(receipt, &first_receipt_key()).unwrap()
+impl ScenarioEngine {
+    fn hold(&mut self, receipt: &[u8]) {
+        self.lines = Receipt::open(receipt, &first_receipt_key()).unwrap().lines.to_vec();
+        self.receipt = Some(receipt.to_vec());
+    }
 }
