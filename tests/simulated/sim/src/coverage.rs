@@ -121,6 +121,7 @@ const FREQUENT: &[&str] = &[
     "merge refused",
     "moved units merged",
     "moves forgotten",
+    "next term granted",
     "node marked as isolated",
     "nothing to draw",
     "lease opening blocked by a competing process",

@@ -6,6 +6,7 @@
 //! |---|---|---|---|
 //! | `floating` | production | – | `asr.tier1`, `tts.chris` |
 //! | `second`, whose contract may end in the run | production | – | `asr.tier1` |
+//! | `second-2026-11-26`, which may follow it at midnight | production | – | `asr.tier1` |
 //! | `eastern`, sometimes with an autonomy | production | `east` | `asr.tier1`, `cpa` |
 //! | `backup`, which covers the site `east` | backup | – | `asr.tier1`, `tts.anna` |
 //! | `ended`, whose contract has ended | production | – | `asr.tier4` |
@@ -29,6 +30,7 @@ pub(crate) struct EntitlementGenerator {
     autonomy_s: Option<u64>,
     /// Whether the contract of the set `second` ends with the day on which the run begins.
     is_last_day: bool,
+    has_next_term: bool,
 }
 
 /// The features that engines ask for. A feature that is listed more often is requested more often.
@@ -38,12 +40,23 @@ pub(crate) const FEATURES: [&str; 6] =
 pub(crate) const DENIED_FEATURES: [&str; 3] = ["tts.anna", "asr.tier4", "video"];
 /// The build date of an engine that is too new for the maintenance of all sets.
 pub(crate) const UNMAINTAINED_BUILD: &str = "2029-01-01";
+/// The day on which a run begins, and the next one.
+pub(crate) const LAST_DAY: &str = "2026-11-25";
+pub(crate) const NEXT_DAY: &str = "2026-11-26";
+pub(crate) const ENDING_TERM: &str = "second";
+pub(crate) const NEXT_TERM: &str = "second-2026-11-26";
 const SITES: [&str; 2] = ["east", "west"];
 
 impl EntitlementGenerator {
     pub(crate) fn new(plan: &RunPlan) -> Self {
         let is_last_day = plan.last_day_ends_at.is_some();
-        Self { serial: 0, max_units: plan.max_units, autonomy_s: plan.autonomy_s, is_last_day }
+        Self {
+            serial: 0,
+            max_units: plan.max_units,
+            autonomy_s: plan.autonomy_s,
+            is_last_day,
+            has_next_term: plan.has_next_term,
+        }
     }
 
     pub(crate) fn site(&self, index: usize) -> SiteName {
@@ -77,7 +90,7 @@ impl EntitlementGenerator {
     pub(crate) fn next_entitlement(&mut self, rng: &mut SeededRng) -> Command {
         self.serial += 1;
         let floating = self.random_set("floating", None, &["asr.tier1", "tts.chris"], rng);
-        let mut second = self.random_set("second", None, &["asr.tier1"], rng);
+        let mut second = self.random_set(ENDING_TERM, None, &["asr.tier1"], rng);
         let mut eastern = self.random_set("eastern", Some("east"), &["asr.tier1", "cpa"], rng);
         // From one entitlement to the next, the autonomy goes from full to half to none.
         eastern.autonomy_s = match self.serial % 3 {
@@ -85,9 +98,11 @@ impl EntitlementGenerator {
             1 => self.autonomy_s,
             _ => self.autonomy_s.map(|seconds| seconds.div_ceil(2)),
         };
+        let next_term =
+            LicenseSet { name: parse(NEXT_TERM), starts: parse(NEXT_DAY), ..second.clone() };
         if self.is_last_day {
-            second.contract_end = parse("2026-11-25");
-            second.maintenance_until = parse("2026-11-25");
+            second.contract_end = parse(LAST_DAY);
+            second.maintenance_until = parse(LAST_DAY);
         }
         let mut sets = vec![floating, second, eastern];
         // A set may vanish for a while.
@@ -99,6 +114,7 @@ impl EntitlementGenerator {
         let ended = self.random_set("ended", None, &["asr.tier4"], rng);
         let maintenance_until = parse("2026-06-30");
         sets.push(LicenseSet { contract_end: parse("2026-06-30"), maintenance_until, ..ended });
+        sets.extend(self.has_next_term.then_some(next_term));
         install_command(self.serial, sets)
     }
 

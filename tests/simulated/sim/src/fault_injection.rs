@@ -247,6 +247,7 @@ impl SimWorld {
         let direction = if is_back { "back" } else { "forward" };
         self.event_counts.count(&format!("fault wall clock stepped {direction}"));
         self.machines[machine].clock.step_wall(by_ms);
+        self.note_wall_step(by_ms);
         self.mark_unhealthy(machine);
     }
 

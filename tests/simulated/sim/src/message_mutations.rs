@@ -14,8 +14,10 @@ use leasehold_ledger::testing::fixture::set_level;
 use leasehold_ledger::units::Units;
 use leasehold_ledger::{AllocationState, Ledger, Level, NodeView, SetTable};
 use leasehold_machines::LeaderRequest;
+use leasehold_machines::commands::parse;
 use leasehold_messages::{OpenLeaseOutcome, OpenLeaseResponse, OperationResponse, PeerResponse};
 
+use crate::entitlements::{LAST_DAY, NEXT_DAY};
 use crate::mutation::Mutation;
 use crate::tenants::mutations;
 use crate::world::SimWorld;
@@ -60,6 +62,12 @@ impl SimWorld {
                 if let Command::Heartbeat { elapsed_ms, .. } = command {
                     *elapsed_ms = 0;
                 }
+            }
+            Some(Mutation::MidnightMissed) if matches!(command, Command::SetMorning { .. }) => {
+                *command = Command::SetDay { day: parse(LAST_DAY) };
+            }
+            Some(Mutation::TermBeginsEarly) if matches!(command, Command::SetDay { .. }) => {
+                *command = Command::SetMorning { day: parse(NEXT_DAY) };
             }
             Some(Mutation::AutonomyEndsWithLease) => {
                 if let Command::Freeze { silent_ms, .. } = command {

@@ -408,6 +408,15 @@ mutations! {
     /// Caps: a tenant can't use a backup set, because a suspected node has its permits.
     SuspectedPermitsNotLocked = ("permits of a suspected node deny callers", 40)
         => ["service: too many denials"],
+    /// Caps: the leader suspects nodes that have no fault, so that caps grow by their permits.
+    HealthyNodeSuspected = ("a cap grows for a healthy node", 1_000_000_000)
+        => ["above its cap"],
+    /// Contracts: the ledger does not learn of midnight.
+    MidnightMissed = ("a term goes on after midnight", 1)
+        => ["long after its term"],
+    /// Contracts: a term begins before its first day.
+    TermBeginsEarly = ("a term begins before its day", 1)
+        => ["long before its term"],
 }
 
 impl Mutation {

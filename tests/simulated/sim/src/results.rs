@@ -20,7 +20,7 @@ const FAULT_PREFIX: &str = "fault ";
 
 /// The rules that the simulator checks. Each text ends with the moments at which the rule is
 /// checked.
-const CHECKS: [&str; 25] = [
+const CHECKS: [&str; 26] = [
     "engines use no more units of a feature than its sets have had, after each grant and renewal",
     "a license has all units that its engine has asked for, after each grant and renewal",
     "units in valid checkouts <= allocated units, in true time, after each grant, renewal and \
@@ -40,6 +40,7 @@ const CHECKS: [&str; 25] = [
      equal, in a sample of their steps and at the end",
     "if a pool ends or has too many units in use, healthy nodes soon stop granting from it, at \
      each grant",
+    "healthy nodes grant a term only on its days, by true time, at each grant",
     "each lost call has an excuse that the guarantees list; with one fault at a time, only an \
      autonomy is one",
     "if faults stay, a healed quorum or site grants all that the guarantees let it, at the end",
@@ -274,7 +275,8 @@ pub fn life(header: LayerResults, summary: &SeedsSummary) -> LayerResults {
     }
 }
 
-const SERVICE_CHECKS: [&str; 3] = [
+const SERVICE_CHECKS: [&str; 4] = [
+    "an activation counts within two heartbeats after an engine has got its first unit",
     "no call is lost unless the outage outlasts its license, in each run",
     "service is normal after the time that the fault may take, in each run",
     "the share of denied callers is within the goal for the fault and the load, over all runs",

@@ -125,6 +125,17 @@ impl SimWorld {
                     pending_change.map(|(change, _)| Command::FinishTimingsChange { change });
                 finish.into_iter().collect()
             }
+            Some(Mutation::HealthyNodeSuspected) => {
+                let leases = self.processes[process].replica.ledger.connected_leases();
+                let trusted = leases.filter(|(_, lease)| !lease.is_suspected);
+                trusted
+                    .map(|(node, lease)| Command::Suspect {
+                        node,
+                        epoch: lease.epoch,
+                        seq: lease.seq,
+                    })
+                    .collect()
+            }
             Some(_) | None => return,
         };
         if commands.is_empty() {

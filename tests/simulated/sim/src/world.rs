@@ -204,9 +204,9 @@ impl SimWorld {
         let limit_ppm = i64::try_from(self.plan.initial_timings.clock_drift_ppm).unwrap_or(0);
         let mut clock = self.random_clock(limit_ppm);
         if let Some(at) = self.plan.last_day_ends_at {
-            // Wall clocks start at noon. Set this one forward, so that it reaches the next noon on time,
-            // when a contract without a successor ends.
-            let skip_ms = (2 * NOON_TO_MIDNIGHT_MS).saturating_sub(at / MS);
+            // Wall clocks start at noon. Set this one forward, so that the term ends on time.
+            let half_days = if self.plan.has_next_term { 1 } else { 2 };
+            let skip_ms = (half_days * NOON_TO_MIDNIGHT_MS).saturating_sub(at / MS);
             clock.step_wall(i64::try_from(skip_ms).unwrap_or(0));
         }
         self.machines.push(SimMachine {

@@ -8,8 +8,10 @@
 //! | `lost_calls` | guarantee 2: the excuses for a lost call, and the verdict |
 //! | `chances` | which nodes could have kept a call, and since when |
 //! | `free_units` | units that engines' records show to be free |
+//! | `calendar` | terms end and begin on time |
 //! | `core_callers` | guarantee 6 at a healthy core, while other faults stay |
 
+mod calendar;
 mod chances;
 mod core_callers;
 mod double_grants;
@@ -25,6 +27,7 @@ use leasehold_machines::EngineRequest;
 use leasehold_machines::clock::TrueTime;
 use leasehold_messages::FeatureUnits;
 
+use self::calendar::WallSteps;
 use self::free_units::FreeUnits;
 use crate::engine::EngineStage;
 use crate::event::{MachineIndex, ProcessIndex};
@@ -47,6 +50,7 @@ pub(crate) struct CheckerNotes {
     /// When a renewal last arrived with a receipt of this node that no engine held any more.
     delayed_renewal_at: BTreeMap<NodeId, TrueTime>,
     free: FreeUnits,
+    wall_steps: WallSteps,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -128,7 +132,11 @@ impl SimWorld {
         let is_first = !self.notes.requested.contains_key(&receipt.checkout);
         self.notes.requested.entry(receipt.checkout).or_insert_with(|| request.lines.clone());
         self.check_receipt_covers_call(&receipt);
-        self.note_taken_units(self.processes[process].machine, &receipt, is_first);
+        let machine = self.processes[process].machine;
+        if is_first {
+            self.check_terms(machine, &receipt);
+        }
+        self.note_taken_units(machine, &receipt, is_first);
     }
 
     /// Call this when a fault hits a machine, which may take free units with it.

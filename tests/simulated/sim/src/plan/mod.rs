@@ -84,8 +84,10 @@ pub(crate) struct RunPlan {
     pub(crate) max_units: u64,
     /// The longest autonomy of the set `eastern`. `None`: it never has one.
     pub(crate) autonomy_s: Option<u64>,
-    /// When the last day of a contract is over everywhere. `None`: that does not happen in this run.
+    /// When the term of the set `second` ends. `None`: that does not happen in this run.
     pub(crate) last_day_ends_at: Option<TrueTime>,
+    /// Whether another term follows it, so that it ends at midnight, and not at the next noon.
+    pub(crate) has_next_term: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -174,6 +176,7 @@ impl RunPlan {
             max_units: if profile == FaultProfile::LongPartitions { 4 } else { rng.between(3, 9) },
             autonomy_s: random_autonomy_s(seed, initial_timings.lease_ms),
             last_day_ends_at: None,
+            has_next_term: false,
         };
         plan.complete(seed, rng);
         plan
@@ -183,6 +186,7 @@ impl RunPlan {
     fn complete(&mut self, seed: u64, rng: &mut SeededRng) {
         if self.profile == FaultProfile::Overlapping && rng.chance_per_mille(300) {
             self.last_day_ends_at = Some(rng.below(self.heal_at));
+            self.has_next_term = seed % PROFILE_PERIOD == 1;
         }
         if self.has_unlimited_sets {
             self.sites = 2;

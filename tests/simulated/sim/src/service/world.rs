@@ -3,11 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use leasehold_client::state_machine::CheckoutKey;
-use leasehold_ledger::id::PoolId;
+use leasehold_client::state_machine::{CheckoutKey, RpcAnswers};
+use leasehold_grantor::receipt::Receipt;
+use leasehold_machines::commands::first_receipt_key;
+use leasehold_wire::v1::{checkout_answer, renew_answer};
 
 use super::LOADS;
 use super::faults::{CallerRecord, ServiceCase};
+use super::layout::{BACKUP_SET, SiteLayout};
 use crate::event::EngineIndex;
 use crate::mutation::Mutation;
 use crate::rng::SeededRng;
@@ -19,8 +22,12 @@ pub(super) const FEATURES: [&str; 3] = ["asr.tier1", "asr.tier2", "asr.tier3"];
 pub(super) const UNITS: u64 = 100;
 /// By then, the first long calls end.
 const FAULT_AT_MS: u64 = 80_000;
+/// By then, all units are at home, and few callers have come. Many would recall the units from a witness.
+const IDLE_FAULT_AT_MS: u64 = 4_000;
 /// This long after a fault, a dead node has lost its lease, and its units are still frozen.
 const FROZEN_AT_MS: u64 = 14_000;
+/// A node reports the use with its next heartbeat, which a new leader may have to wait for.
+const COUNTED_AFTER_MS: u64 = 2_000;
 /// How long a run continues after service must be normal. It covers one more freeze.
 const AFTERMATH_MS: u64 = 35_000;
 /// The time between two calls of a line. Even without a fault, the leader may not know for 250 ms that
@@ -37,7 +44,8 @@ struct PhoneLine {
 enum ServiceTimer {
     CallerArrives(PhoneLine),
     CallEnds(PhoneLine, CheckoutKey),
-    CheckBackupSet,
+    CheckOutage,
+    CheckActivationCounts,
 }
 
 #[derive(Default)]
@@ -52,6 +60,8 @@ pub(super) struct ServiceWorld {
     cluster: Testbed<ServiceTimer>,
     engines: [ServiceEngine; NODES],
     fault_at_ms: u64,
+    /// Whether an engine may yet get its first backup unit, with a leader that can count it.
+    awaits_backup_use: bool,
     records: [CallerRecord; 3],
 }
 
@@ -62,14 +72,15 @@ impl ServiceWorld {
         cluster.delays.failed_recall_ms = case.failed_recall_ms();
         cluster.hooks.mutation = mutation;
         // The fault may come at any time between two heartbeats or renewals.
-        let fault_at_ms = FAULT_AT_MS + rng.below(10_000);
+        let fault_at_ms = rng.below(10_000)
+            + if case.layout == SiteLayout::WitnessAtHome { IDLE_FAULT_AT_MS } else { FAULT_AT_MS };
         for (after_ms, fault) in case.steps() {
             cluster.plan_fault(fault_at_ms + after_ms, fault);
         }
         let start_ms = cluster.now_ms;
         cluster.set_deadline(fault_at_ms + case.normal_after_ms() + AFTERMATH_MS - start_ms);
         if case.layout.has_quorum_after_each_fault() {
-            cluster.set_timer(fault_at_ms + FROZEN_AT_MS - start_ms, ServiceTimer::CheckBackupSet);
+            cluster.set_timer(fault_at_ms + FROZEN_AT_MS - start_ms, ServiceTimer::CheckOutage);
         }
         for (feature, lines) in LOADS.into_iter().enumerate() {
             for (number, engine) in (0..lines).zip((0..NODES).cycle()) {
@@ -83,7 +94,8 @@ impl ServiceWorld {
             cluster.add_engine(engine, client);
         }
         let engines = Default::default();
-        Self { rng, cluster, engines, fault_at_ms, records: Default::default() }
+        let awaits_backup_use = case.layout.has_quorum_after_each_fault();
+        Self { rng, cluster, engines, fault_at_ms, awaits_backup_use, records: Default::default() }
     }
 
     /// Returns a record for each feature, or the first broken rule of the testbed.
@@ -92,7 +104,9 @@ impl ServiceWorld {
             match event {
                 DriverEvent::Timer(timer) => self.on_timer(&timer),
                 DriverEvent::Call(engine, key, news) => self.note_news(engine, key, news),
-                DriverEvent::RpcCompleted(..) => {}
+                DriverEvent::RpcCompleted(_, rpc) => {
+                    rpc.result.iter().for_each(|answers| self.note_answers(answers))
+                }
             }
         }
         self.cluster.verdict().map(|()| self.records)
@@ -110,31 +124,43 @@ impl ServiceWorld {
                 self.cluster.end_call(line.engine, key);
                 self.cluster.set_timer(GAP_MS, ServiceTimer::CallerArrives(line));
             }
-            ServiceTimer::CheckBackupSet => self.check_backup_set(),
+            ServiceTimer::CheckOutage => self.check_outage(),
+            ServiceTimer::CheckActivationCounts => {
+                if self.cluster.ledger().episodes().all(|episode| episode.is_unused) {
+                    let violation = "backup units are in use, and their activation does not count";
+                    self.cluster.hooks.violations.push(violation.to_owned());
+                }
+            }
         }
     }
 
-    fn check_backup_set(&mut self) {
+    fn check_outage(&mut self) {
         let ledger = self.cluster.ledger();
         let has_frozen = ledger.all_pool_totals().values().any(|totals| !totals.frozen.is_zero());
-        let is_unused = |pool: &PoolId| ledger.unused_backup_of(*pool).is_some();
-        let connected = self.cluster.machines.iter().filter(|machine| machine.is_connected());
-        let reports =
-            connected.filter_map(|machine| Some(machine.grantor.as_ref()?.status().report));
-        // A few calls may have begun since the last heartbeats.
-        let uncounted: u64 = reports
-            .flat_map(|report| report.pools)
-            .filter(|(pool, _)| is_unused(pool))
-            .map(|(_, used)| used.in_use)
-            .sum();
-        let violation = if has_frozen && ledger.sites().all(|(_, site)| site.is_healthy) {
-            "a site is healthy while units are frozen after a failure"
-        } else if uncounted > UNITS / 10 {
-            "backup units are in use, and their activation does not count"
-        } else {
-            return;
-        };
-        self.cluster.hooks.violations.push(violation.to_owned());
+        if has_frozen && ledger.sites().all(|(_, site)| site.is_healthy) {
+            let violation = "a site is healthy while units are frozen after a failure";
+            self.cluster.hooks.violations.push(violation.to_owned());
+        }
+    }
+
+    /// Looks for the first receipt with a backup unit.
+    fn note_answers(&mut self, answers: &RpcAnswers) {
+        if self.awaits_backup_use
+            && receipts(answers).into_iter().any(|receipt| self.has_backup_unit(receipt))
+        {
+            self.awaits_backup_use = false;
+            self.cluster.set_timer(COUNTED_AFTER_MS, ServiceTimer::CheckActivationCounts);
+        }
+    }
+
+    fn has_backup_unit(&self, receipt: &[u8]) -> bool {
+        let pools = self.cluster.ledger().pools();
+        Receipt::open(receipt, &first_receipt_key()).is_ok_and(|receipt| {
+            receipt
+                .lines
+                .iter()
+                .any(|line| pools[&line.pool.whole()].spec.set.as_str() == BACKUP_SET)
+        })
     }
 
     fn note_news(&mut self, engine: EngineIndex, key: CheckoutKey, news: CallNews) {
@@ -160,4 +186,21 @@ impl ServiceWorld {
             self.cluster.set_timer(duration_ms, ServiceTimer::CallerArrives(line));
         }
     }
+}
+
+/// A renewal that keeps its receipt has an empty one.
+fn receipts(answers: &RpcAnswers) -> Vec<&[u8]> {
+    let mut receipts = Vec::new();
+    if let RpcAnswers::Checkout(items) = answers {
+        receipts.extend(items.iter().filter_map(|item| match item.answer.as_ref()? {
+            checkout_answer::Answer::Granted(granted) => Some(&granted.receipt[..]),
+            checkout_answer::Answer::Denied(_) => None,
+        }));
+    } else if let RpcAnswers::Renew(items) = answers {
+        receipts.extend(items.iter().filter_map(|item| match item.answer.as_ref()? {
+            renew_answer::Answer::Renewed(renewed) => Some(&renewed.receipt[..]),
+            renew_answer::Answer::Denied(_) => None,
+        }));
+    }
+    receipts
 }

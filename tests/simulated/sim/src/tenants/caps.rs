@@ -70,6 +70,9 @@ impl SimWorld {
     fn record_covered_leases(&mut self) {
         let ledger = &self.raft.ledger;
         let covered_site = self.entitlements.site(0);
+        // A suspicion excuses nothing unless the simulator has given the node a fault.
+        let ready = (0..self.machines.len()).filter(|machine| self.ready_since(*machine).is_some());
+        let ready: BTreeSet<_> = ready.map(|machine| self.machines[machine].node).collect();
         let covered_until = &mut self.tenants.promises.covered_until;
         let mut failed_nodes = BTreeSet::new();
         for (_, allocation) in ledger.allocations() {
@@ -79,7 +82,7 @@ impl SimWorld {
                 && node.lease.as_ref().is_some_and(|lease| {
                     lease.epoch == allocation.epoch
                         && lease.is_live_and_connected()
-                        && !lease.is_suspected
+                        && (!lease.is_suspected || ready.contains(&allocation.node))
                 });
             if node.site != covered_site || works {
                 continue;

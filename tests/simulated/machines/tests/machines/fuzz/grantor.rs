@@ -1,15 +1,17 @@
 //! Fuzz test of the grantor, the part of a node that serves checkouts to engines (the clients).
 //!
 //! [`GrantorFuzzer`] plays the leader, other nodes and engines, and feeds one grantor a random
-//! sequence of [`GrantorStep`]s. The grantor must not panic, must answer no request twice, and must
-//! issue only receipts (checkout tokens) that verify.
+//! sequence of [`GrantorStep`]s. The grantor must not panic, must answer no request twice, must
+//! issue only receipts (checkout tokens) that verify, and must bill reported work or refuse it.
 //!
 //! A *view* is the leader's statement of the node's lease and units. The grantor ignores stale
 //! views, so most steps are *steered*: the fuzzer gives them the current epoch and a newer version.
 
 use std::collections::BTreeSet;
 
-use leasehold_grantor::message::{CheckoutItem, EngineUsage, GrantorEffect, GrantorResponse};
+use leasehold_grantor::message::{
+    CheckoutItem, EngineUsage, FeatureWork, GrantorEffect, GrantorResponse,
+};
 use leasehold_grantor::receipt::{Receipt, ReceiptKey, ReceiptLine, ReceiptLines};
 use leasehold_grantor::{EngineSlot, Grantor, GrantorConfig};
 use leasehold_ledger::NodeView;
@@ -17,6 +19,7 @@ use leasehold_ledger::id::{CheckoutId, ClientId, Epoch, NodeId, RequestId};
 use leasehold_ledger::policy::Policy;
 use leasehold_ledger::testing::fixture::{CLUSTER, bootstrapped_ledger};
 use leasehold_ledger::time::{Moment, Now, Timings};
+use leasehold_ledger::usage::UsageCounter;
 use leasehold_messages::{
     FIRST_INQUIRY_NUMBER, FeatureUnits, HandOverOutcome, HeartbeatAck, LedgerOperation,
     OpenLeaseOutcome, OpenLeaseResponse, OperationResponse, PeerRequest, PeerRequestKey,
@@ -53,6 +56,8 @@ enum GrantorStep {
     Renew(FuzzedReceipt, u64, EngineUsage),
     /// With usage, the check-in comes from an engine. Without, another node has forwarded it.
     Checkin(FuzzedReceipt, Option<EngineUsage>),
+    /// An engine reports its work, and an overrun in milliseconds.
+    Report(FuzzedReceipt, Vec<FeatureWork>, u64),
     /// The given node asks to take over the checkout of the receipt.
     HandOver(FuzzedReceipt, NodeId),
     /// The leader asks for idle units back.
@@ -121,7 +126,19 @@ fn checkout_item() -> impl Strategy<Value = CheckoutItem> {
 }
 
 fn usage() -> impl Strategy<Value = EngineUsage> {
-    number().prop_map(|overrun_ms| EngineUsage { overrun_ms, uncounted_ms: 0 })
+    (number(), number())
+        .prop_map(|(overrun_ms, uncounted_ms)| EngineUsage { overrun_ms, uncounted_ms })
+}
+
+fn work() -> impl Strategy<Value = FeatureWork> {
+    (feature(), number(), number(), number()).prop_map(
+        |(feature, recognitions, syntheses, cpa_results)| FeatureWork {
+            feature,
+            recognitions,
+            syntheses,
+            cpa_results,
+        },
+    )
 }
 
 fn step() -> impl Strategy<Value = GrantorStep> {
@@ -142,6 +159,8 @@ fn step() -> impl Strategy<Value = GrantorStep> {
             .prop_map(|(receipt, age_ms, usage)| GrantorStep::Renew(receipt, age_ms, usage)),
         2 => (fuzzed_receipt(), prop::option::of(usage()))
             .prop_map(|(receipt, usage)| GrantorStep::Checkin(receipt, usage)),
+        2 => (fuzzed_receipt(), vec(work(), 0..4), number())
+            .prop_map(|(receipt, work, overrun_ms)| GrantorStep::Report(receipt, work, overrun_ms)),
         2 => (fuzzed_receipt(), node())
             .prop_map(|(receipt, to)| GrantorStep::HandOver(receipt, to)),
         1 => vec(recall(), 0..3).prop_map(GrantorStep::Recall),
@@ -314,6 +333,7 @@ impl GrantorFuzzer {
             | GrantorStep::Checkout(_)
             | GrantorStep::Renew(..)
             | GrantorStep::Checkin(..)
+            | GrantorStep::Report(..)
             | GrantorStep::HandOver(..)
             | GrantorStep::Recall(_)
             | GrantorStep::AdvanceTime { .. }
@@ -379,6 +399,9 @@ impl GrantorFuzzer {
                     None => self.grantor.handle_forwarded_checkin(now, &receipt, ticket),
                 }
             }
+            GrantorStep::Report(receipt, work, overrun_ms) => {
+                self.report(&receipt, &work, overrun_ms)
+            }
             GrantorStep::HandOver(receipt, to) => {
                 let receipt = self.receipt_bytes(&receipt);
                 let ticket = self.next_ticket();
@@ -406,6 +429,24 @@ impl GrantorFuzzer {
             | GrantorStep::HeartbeatAnswered(_)
             | GrantorStep::OperationAnswered(_) => unreachable!("handled in `apply_step`"),
         }
+    }
+
+    /// All work counts, except that of the features which the answer names.
+    fn report(&mut self, receipt: &FuzzedReceipt, work: &[FeatureWork], overrun_ms: u64) {
+        let receipt = self.receipt_bytes(receipt);
+        let answer =
+            self.grantor.attribute_usage(self.now, ClientId::ANYONE, &receipt, work, overrun_ms);
+        let Ok(usage) = answer else { return };
+        let known = work.iter().filter(|work| !usage.unknown_features.contains(&work.feature));
+        let reported = known.map(|work| [work.recognitions, work.syntheses, work.cpa_results]);
+        let counters =
+            [UsageCounter::Recognitions, UsageCounter::Syntheses, UsageCounter::CpaResults];
+        for (index, counter) in counters.into_iter().enumerate() {
+            let sum = reported.clone().map(|counts| counts[index]).fold(0, u64::saturating_add);
+            assert_eq!(usage.counted.sum().get(counter), sum, "{counter:?} of {work:?}");
+        }
+        // The journal collects what renewals and check-ins have counted.
+        self.grantor.take_usage();
     }
 
     /// Checks the grantor's responses, and records its requests for later steps to answer.
