@@ -2,6 +2,7 @@
 //! the faults of a run before it begins, according to the run's [`FaultProfile`]. `fault_injection`
 //! carries each of them out at its time.
 
+use leasehold_ledger::Placement;
 use leasehold_ledger::command::Command;
 use leasehold_ledger::time::Timings;
 use leasehold_machines::clock::{MS, SECOND, TrueTime};
@@ -124,10 +125,10 @@ pub(crate) enum SimFault {
     ChangeTimings(Timings),
     Order(FailoverOrder),
     Tenants(TenantFault),
-    /// An operator gives a set an unlimited autonomy at `home`, or takes it back.
+    /// An operator gives a set an autonomy, or takes it back.
     Place {
         set: &'static str,
-        home: Option<&'static str>,
+        placement: Placement,
     },
 }
 

@@ -3,9 +3,11 @@
 //! fault is due. A fault is skipped if it does not apply at that moment, such as the crash of a
 //! machine that is down. Each injected fault is counted for `coverage`.
 
+use leasehold_ledger::Placement;
 use leasehold_ledger::command::Command;
 use leasehold_ledger::time::Timings;
 use leasehold_machines::clock::{MS, SECOND, TrueTime};
+use leasehold_machines::commands::place_command;
 
 use crate::engine::EngineStage;
 use crate::event::{MachineIndex, ProcessIndex, SimEvent};
@@ -80,7 +82,7 @@ impl SimWorld {
                     self.machines[machine].apply_stalled_until = self.now + lasts;
                 }
             }
-            SimFault::Place { set, home } => self.place(set, home),
+            SimFault::Place { set, ref placement } => self.place(set, placement),
             SimFault::NewEntitlement => self.replace_entitlement(),
             SimFault::ChangeTimings(timings) => self.change_timings(timings),
             SimFault::Tenants(fault) => self.apply_tenant_fault(fault),
@@ -459,6 +461,13 @@ impl SimWorld {
         }
         let after = self.raft.ledger.timings_change_number();
         self.append(vec![Command::SetTimings { after, timings }], None);
+    }
+
+    fn place(&mut self, set: &str, placement: &Placement) {
+        if self.raft.leader.is_some() {
+            self.event_counts.count("fault autonomy given or taken");
+            self.append(vec![place_command(&self.raft.ledger, set, placement.clone())], None);
+        }
     }
 
     /// Installs the next entitlement, or retries in 200 ms if there is no leader.

@@ -226,7 +226,9 @@ impl SimWorld {
         let site = self.entitlements.site(pass % self.plan.sites);
         let is_at_site = |node: &NodeId| {
             let machine = self.machines.iter().rev().find(|machine| machine.node == *node);
-            machine.is_some_and(|machine| machine.site == site && !machine.is_removed)
+            machine.is_some_and(|machine| {
+                machine.site == site && !machine.is_removed && !machine.is_witness()
+            })
         };
         let Some(node) = self.engines[prober].nodes.iter().position(is_at_site) else {
             self.finish();

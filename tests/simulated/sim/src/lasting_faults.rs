@@ -95,7 +95,8 @@ impl SimWorld {
     /// Makes the prober ask a node of the core for all units that it must have.
     pub(crate) fn request_at_core(&mut self, attempt: usize) {
         let prober = self.plan.engines;
-        let core = self.core();
+        let mut core = self.core();
+        core.retain(|machine| !self.machines[*machine].is_witness());
         let Some(first) = core.first() else { return self.finish() };
         let site = self.machines[*first].site.clone();
         let nodes = core.iter().map(|machine| &self.machines[*machine]);

@@ -25,6 +25,9 @@ use crate::world::SimWorld;
 /// Views are changed only from this version of the ledger on, because units must be granted first.
 const MIN_MUTATED_VERSION: u64 = 40;
 
+/// The last format level at which a witness has an autonomy, and its failure is never an outage.
+pub(crate) const LEVEL_WITH_AUTONOMOUS_WITNESSES: Level = Level(6);
+
 /// What mutations remember.
 #[derive(Debug, Default)]
 pub(crate) struct ForgedState {
@@ -68,6 +71,24 @@ impl SimWorld {
             }
             Some(Mutation::TermBeginsEarly) if matches!(command, Command::SetDay { .. }) => {
                 *command = Command::SetMorning { day: parse(NEXT_DAY) };
+            }
+            Some(Mutation::WitnessGetsShare) => {
+                if let Command::Announce { announcement, .. } = command {
+                    announcement.grants_licenses = true;
+                }
+            }
+            Some(Mutation::WitnessHasAutonomy) => {
+                if let Command::Bootstrap(config) = command {
+                    config.level = LEVEL_WITH_AUTONOMOUS_WITNESSES;
+                }
+            }
+            Some(Mutation::FloatingAutonomyNotAwaited) => {
+                // Only a set without a home has an autonomy at west.
+                if let Command::Freeze { node, silent_ms, .. } = command
+                    && self.raft.ledger.site_of(*node) == Some(&self.entitlements.site(1))
+                {
+                    *silent_ms = u64::MAX;
+                }
             }
             Some(Mutation::AutonomyEndsWithLease) => {
                 if let Command::Freeze { silent_ms, .. } = command {

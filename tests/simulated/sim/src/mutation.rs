@@ -366,7 +366,7 @@ mutations! {
     CrashedNodeGrantsAtOnce = ("a crashed node grants at once", 2_000_000_002)
         => ["engines may use"],
     /// Unlimited autonomy: a restarted node returns units that earlier calls may use.
-    UnclaimedUnitsReturned = ("a crashed node returns unclaimed units", 2_000_000_005)
+    UnclaimedUnitsReturned = ("a crashed node returns unclaimed units", 2_000_000_009)
         => ["engines may use"],
     /// Unlimited autonomy: the record lacks the checkouts that have left with their units.
     HandedOverCallRenewed = ("a crashed node renews a call that it has handed over", 2_000_000_018)
@@ -409,14 +409,29 @@ mutations! {
     SuspectedPermitsNotLocked = ("permits of a suspected node deny callers", 40)
         => ["service: too many denials"],
     /// Caps: the leader suspects nodes that have no fault, so that caps grow by their permits.
-    HealthyNodeSuspected = ("a cap grows for a healthy node", 1_000_000_000)
+    HealthyNodeSuspected = ("a cap grows for a healthy node", 1_000_000_008)
         => ["above its cap"],
     /// Contracts: the ledger does not learn of midnight.
-    MidnightMissed = ("a term goes on after midnight", 1)
+    MidnightMissed = ("a term goes on after midnight", 33)
         => ["long after its term"],
     /// Contracts: a term begins before its first day.
-    TermBeginsEarly = ("a term begins before its day", 1)
+    TermBeginsEarly = ("a term begins before its day", 33)
         => ["long before its term"],
+    /// Witnesses: the leader preallocates units to a witness at their home.
+    WitnessGetsShare = ("a witness gets a share of a set", 17)
+        => ["a witness was given a share"],
+    /// Witnesses: the units of calls that have moved to a witness have an autonomy there.
+    WitnessHasAutonomy = ("a witness has an autonomy", 405)
+        => ["a witness keeps units"],
+    /// Witnesses: one that holds units dies, and its site counts as healthy.
+    WitnessUnitsNoOutage = ("a dead witness's units start no backup set", 144)
+        => ["service: late denial", "service: too many denials"],
+    /// Autonomy: nodes have none for a set without a home.
+    AutonomyNeedsHome = ("a set without a home has no autonomy", 71)
+        => ["service: late denial in CutLine", "calls lost in CutLine"],
+    /// Autonomy: the ledger does not wait for that of a set without a home.
+    FloatingAutonomyNotAwaited = ("the ledger ignores an autonomy without a home", 731)
+        => ["although its lease"],
 }
 
 impl Mutation {

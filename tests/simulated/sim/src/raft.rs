@@ -233,6 +233,7 @@ impl SimWorld {
             self.kill_after_merge(command, &outcome);
             self.kill_after_giving_away(command);
             self.check_unlimited_command(command);
+            self.check_witness_command(command, &outcome);
             outcomes.push(outcome);
         }
         self.raft.log[index].commands = commands;

@@ -20,7 +20,7 @@ const FAULT_PREFIX: &str = "fault ";
 
 /// The rules that the simulator checks. Each text ends with the moments at which the rule is
 /// checked.
-const CHECKS: [&str; 26] = [
+const CHECKS: [&str; 27] = [
     "engines use no more units of a feature than its sets have had, after each grant and renewal",
     "a license has all units that its engine has asked for, after each grant and renewal",
     "units in valid checkouts <= allocated units, in true time, after each grant, renewal and \
@@ -41,6 +41,7 @@ const CHECKS: [&str; 26] = [
     "if a pool ends or has too many units in use, healthy nodes soon stop granting from it, at \
      each grant",
     "healthy nodes grant a term only on its days, by true time, at each grant",
+    "a witness begins no call, and gets neither a share of a set nor an autonomy, at each grant and command",
     "each lost call has an excuse that the guarantees list; with one fault at a time, only an \
      autonomy is one",
     "if faults stay, a healed quorum or site grants all that the guarantees let it, at the end",

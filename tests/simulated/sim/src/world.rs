@@ -13,7 +13,7 @@ use leasehold_ledger::command::Command;
 use leasehold_ledger::id::{NodeId, ProcessId, SiteName};
 use leasehold_ledger::time::Moment;
 use leasehold_machines::clock::{LocalClock, MS, NOON_TO_MIDNIGHT_MS, SECOND, TrueTime};
-use leasehold_machines::commands::{admission_commands, node_name, receipt_keys};
+use leasehold_machines::commands::{admission_commands, node_name, place_command, receipt_keys};
 use leasehold_machines::{EventQueue, NodeRole};
 
 use crate::checkers::CheckerNotes;
@@ -121,6 +121,10 @@ pub(crate) struct UnobservedClockFaults {
 }
 
 impl SimMachine {
+    pub(crate) fn is_witness(&self) -> bool {
+        self.role == NodeRole::Witness
+    }
+
     pub(crate) fn admission_commands(&self) -> Vec<Command> {
         admission_commands(self.node, node_name(self.node), &self.site, self.role)
     }
@@ -172,7 +176,12 @@ impl SimWorld {
         for index in 0..self.plan.machines {
             let site = self.entitlements.site(index % self.plan.sites);
             let node = NodeId(index as u64 + 1);
-            self.add_machine(node, site, NodeRole::Granting);
+            let is_witness = self.plan.witness == Some(index);
+            self.add_machine(
+                node,
+                site,
+                if is_witness { NodeRole::Witness } else { NodeRole::Granting },
+            );
         }
         // An additional engine asks for all free units in the final check.
         for engine in 0..=self.plan.engines {
@@ -181,6 +190,14 @@ impl SimWorld {
         self.start_sdk();
         let mut bootstrap =
             self.entitlements.bootstrap_commands(&self.plan, &self.machines, &mut self.rng);
+        if self.plan.has_floating_autonomy {
+            self.event_counts.count("run with an autonomy without a home");
+            bootstrap.push(place_command(
+                &self.raft.ledger,
+                "floating",
+                self.plan.timed_autonomy(),
+            ));
+        }
         self.plan_two_sites(&mut bootstrap);
         self.plan_tenant_faults(&mut bootstrap);
         self.append(bootstrap, None);

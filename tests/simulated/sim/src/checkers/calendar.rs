@@ -5,7 +5,8 @@ use leasehold_grantor::receipt::Receipt;
 use leasehold_machines::clock::{MS, SECOND, TrueTime};
 
 use crate::entitlements::{ENDING_TERM, NEXT_TERM};
-use crate::event::MachineIndex;
+use crate::event::ProcessIndex;
+use crate::process::SimProcess;
 use crate::world::SimWorld;
 
 /// A new leader first waits three heartbeats for the clocks of the others. Then it commits the day, and a
@@ -26,9 +27,9 @@ impl SimWorld {
     }
 
     /// Call this for the first receipt of a checkout.
-    pub(super) fn check_terms(&mut self, machine: MachineIndex, receipt: &Receipt) {
+    pub(super) fn check_terms(&mut self, process: ProcessIndex, receipt: &Receipt) {
         let Some(ends_at) = self.plan.last_day_ends_at else { return };
-        let Some(noticed_at) = self.now.checked_sub(DAY_NOTICE_TIME) else { return };
+        let noticed_at = self.now.saturating_sub(DAY_NOTICE_TIME);
         let has_set = |name: &str| {
             let mut pools = receipt
                 .lines
@@ -37,11 +38,17 @@ impl SimWorld {
             pools.any(|pool| pool.spec.set.as_str() == name)
         };
         let WallSteps { forward, back } = self.notes.wall_steps;
-        let is_late = has_set(ENDING_TERM) && ends_at + back < noticed_at;
-        let is_early = has_set(NEXT_TERM) && self.now + forward + SECOND < ends_at;
+        let SimProcess { machine, replica, grantor, .. } = &self.processes[process];
+        // A node with a fault may not have heard of the end.
+        let is_late = has_set(ENDING_TERM)
+            && ends_at + back < noticed_at
+            && self.was_ready_since(*machine, noticed_at);
+        // Until a node has been told any day, it takes every term for running.
+        let has_a_day = replica.ledger.today().is_some()
+            && grantor.catalog_version() >= replica.ledger.catalog_version();
+        let is_early = has_set(NEXT_TERM) && self.now + forward + SECOND < ends_at && has_a_day;
         self.event_counts.add("next term granted", has_set(NEXT_TERM).into());
-        // A node with a fault may not know the day, and takes every term for running until it has one.
-        if (is_late || is_early) && self.was_ready_since(machine, noticed_at) {
+        if is_late || is_early {
             let when = if is_late { "after" } else { "before" };
             self.record_violation(format!("a set was granted long {when} its term: {receipt:?}"));
         }

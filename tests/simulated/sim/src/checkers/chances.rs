@@ -190,10 +190,12 @@ impl SimWorld {
     fn chance_by_autonomy(&self, machine: MachineIndex, call: &LicensedCall) -> Option<Chance> {
         let host = &self.machines[machine];
         let health = &host.health;
-        let at_home = |(_, set): (&SetName, &SetRecord)| {
-            if set.home.as_ref() == Some(&host.site) { set.autonomy_ms } else { 0 }
+        let autonomy_here = |(_, set): (&SetName, &SetRecord)| {
+            let applies =
+                set.home.as_ref().is_none_or(|home| *home == host.site) && !host.is_witness();
+            if applies { set.autonomy_ms } else { 0 }
         };
-        let autonomy_ms = self.sets_of(&call.content).map(at_home).min()?;
+        let autonomy_ms = self.sets_of(&call.content).map(autonomy_here).min()?;
         let knows_terms = self.notes.terms_changed_at + NOTICE_TIME <= health.last_ready_at?;
         let is_undisturbed = !host.is_removed
             && health

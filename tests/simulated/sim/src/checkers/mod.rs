@@ -9,6 +9,7 @@
 //! | `chances` | which nodes could have kept a call, and since when |
 //! | `free_units` | units that engines' records show to be free |
 //! | `calendar` | terms end and begin on time |
+//! | `witnesses` | a witness begins no call, and has neither a share nor an autonomy |
 //! | `core_callers` | guarantee 6 at a healthy core, while other faults stay |
 
 mod calendar;
@@ -17,6 +18,7 @@ mod core_callers;
 mod double_grants;
 mod free_units;
 mod lost_calls;
+mod witnesses;
 
 use std::collections::BTreeMap;
 
@@ -133,8 +135,9 @@ impl SimWorld {
         self.notes.requested.entry(receipt.checkout).or_insert_with(|| request.lines.clone());
         self.check_receipt_covers_call(&receipt);
         let machine = self.processes[process].machine;
+        self.check_issuer(machine, is_first);
         if is_first {
-            self.check_terms(machine, &receipt);
+            self.check_terms(process, &receipt);
         }
         self.note_taken_units(machine, &receipt, is_first);
     }

@@ -4,9 +4,11 @@
 //! T is the duration of a node's lease, TTL the lifetime of a checkout without a renewal, and ρ the
 //! largest error of a clock's rate. An autonomy is how long an isolated site may keep granting.
 
+use leasehold_ledger::Placement;
 use leasehold_ledger::time::Timings;
 use leasehold_machines::clock::{MS, SECOND, TrueTime};
 
+use crate::event::MachineIndex;
 use crate::fault::{self, SimFault};
 use crate::rng::SeededRng;
 use crate::tenants::FIRST_TENANT_SEED;
@@ -70,7 +72,13 @@ pub(crate) struct RunPlan {
     pub(crate) targets_returns: bool,
     pub(crate) aim: Option<Aim>,
     pub(crate) has_unlimited_sets: bool,
+    /// Whether the set `floating`, which has no home, has the autonomy of `eastern`, too.
+    pub(crate) has_floating_autonomy: bool,
+    /// Whether the cluster begins at the lowest format level that serves.
+    pub(crate) begins_at_floor: bool,
     pub(crate) machines: usize,
+    /// The machine of a witness. It shares a site with a granting node.
+    pub(crate) witness: Option<MachineIndex>,
     pub(crate) sites: usize,
     pub(crate) engines: usize,
     /// How many of the engines are phone lines of one program with the SDK.
@@ -166,7 +174,10 @@ impl RunPlan {
             targets_returns: false,
             aim: None,
             has_unlimited_sets: seed >= FIRST_TWO_SITE_SEED,
+            has_floating_autonomy: false,
+            begins_at_floor: false,
             machines,
+            witness: None,
             sites: if rng.chance_per_mille(300) { 1 } else { 2 },
             engines: usize::try_from(rng.between(5, 14)).unwrap_or(5),
             sdk_lines: if seed.is_multiple_of(3) { 4 } else { 0 },
@@ -201,6 +212,34 @@ impl RunPlan {
         self.faults = fault::schedule(self, rng);
         for (at, timings) in &self.timing_changes {
             self.faults.push((*at, SimFault::ChangeTimings(*timings)));
+        }
+        self.vary_layout(&mut SeededRng::new(seed ^ LAYOUT_SALT));
+    }
+
+    /// Of 16 plans, one gets a witness, one an autonomy without a home, and one both, if they have room for it.
+    fn vary_layout(&mut self, rng: &mut SeededRng) {
+        let choice = rng.below(16);
+        if matches!(choice, 0 | 1) && self.machines > 2 && !self.loses_site {
+            self.witness = Some(2 + rng.index(self.machines - 2));
+        }
+        self.has_floating_autonomy =
+            matches!(choice, 1 | 2) && self.autonomy_s.is_some() && !self.has_unlimited_sets;
+        if self.has_floating_autonomy && self.profile != FaultProfile::SingleFault {
+            // An operator takes the autonomy back, and gives it again.
+            let at = rng.below(self.heal_at);
+            for (at, placement) in
+                [(at, Placement::default()), (rng.between(at, self.heal_at), self.timed_autonomy())]
+            {
+                self.faults.push((at, SimFault::Place { set: "floating", placement }));
+            }
+        }
+    }
+
+    /// The placement of a set without a home.
+    pub(crate) fn timed_autonomy(&self) -> Placement {
+        Placement {
+            autonomy_ms: self.autonomy_s.map(|seconds| seconds * 1_000),
+            ..Placement::default()
         }
     }
 
@@ -293,8 +332,9 @@ fn with_safe_ttl(timings: Timings, has_retry_slack: bool, extra_ms: u64) -> Timi
     Timings { checkout_ttl_ms, ..timings }
 }
 
-/// Mixed into the seed, so that timing changes and autonomies have random streams of their own.
+/// Mixed into the seed, so that timing changes, autonomies and layouts have random streams of their own.
 const TIMING_CHANGES_SALT: u64 = 0x7e71_3e00_0000_0000;
+const LAYOUT_SALT: u64 = 0x0323_7c00_0000_0000;
 const AUTONOMY_SALT: u64 = 0xa070_0000_0000_0000;
 /// How much longer than necessary the lifetime of checkouts may be.
 const MAX_EXTRA_TTL_MS: u64 = 15_000;

@@ -15,8 +15,9 @@ pub const CASES: u64 = (REGULAR_CASES + FURTHER_CASES.len()) as u64;
 const REGULAR_CASES: usize = 2 * (ServiceFault::WITHOUT_BACKUP.len() + COVERED_CASES);
 const COVERED_CASES: usize = SiteLayout::WITH_BACKUP.len() * ServiceFault::SINGLE.len();
 /// A cut line costs calls in the other layouts, because the nodes behind it have no autonomy.
-const FURTHER_CASES: [(SiteLayout, ServiceFault); 3] = [
+const FURTHER_CASES: [(SiteLayout, ServiceFault); 4] = [
     (SiteLayout::WitnessAtHome, ServiceFault::PowerOff),
+    (SiteLayout::ThreeAutonomousSites, ServiceFault::CutLine),
     (SiteLayout::OneAndOne, ServiceFault::CutLine),
     (SiteLayout::TwoAndTwo, ServiceFault::CutLine),
 ];

@@ -4,15 +4,34 @@
 use leasehold_client::state_machine::RpcItems;
 use leasehold_grantor::receipt::Receipt;
 use leasehold_ledger::command::{AllocationLine, Command, ListedLine};
+use leasehold_ledger::testing::fixture::set_level;
 use leasehold_ledger::time::{Moment, Timings};
 use leasehold_ledger::{AllocationState, Catalog, Claim, Ledger, NodeView, Replica};
-use leasehold_machines::commands::first_receipt_key;
+use leasehold_machines::NodeRole;
+use leasehold_machines::commands::{announcement, first_receipt_key, parse};
 use leasehold_messages::{
     AllocationResult, LedgerOperation, OperationResponse, PeerResponse, UnitBreakdown,
 };
 
+use super::layout::BACKUP_SET;
+use crate::message_mutations::LEVEL_WITH_AUTONOMOUS_WITNESSES;
 use crate::mutation::Mutation;
+use crate::testbed::{Testbed, TestbedFault};
 use crate::timing_mutations::forged_freezes;
+
+/// Lets the witness pass for a granting node until it has got its share, at a format level that lacks the rule.
+pub(super) fn mutate_witness<Timer>(cluster: &mut Testbed<Timer>, until_ms: u64) {
+    let witness = cluster.machines.iter().find(|machine| machine.role == NodeRole::Witness);
+    let (Some(Mutation::WitnessUnitsNoOutage), Some(node)) =
+        (cluster.hooks.mutation, witness.map(|machine| machine.id))
+    else {
+        return;
+    };
+    set_level(&mut cluster.replica.ledger, LEVEL_WITH_AUTONOMOUS_WITNESSES);
+    let announce = |role| Command::Announce { node, announcement: announcement(role) };
+    cluster.apply(&[announce(NodeRole::Granting)]);
+    cluster.plan_fault(until_ms, TestbedFault::Order(Box::new(announce(NodeRole::Witness))));
+}
 
 /// Returns what a new leader proposes before its allocator does.
 pub(crate) fn on_election(
@@ -47,11 +66,7 @@ pub(crate) fn mutate_suspicion(mutation: Option<Mutation>, ledger: &Ledger, comm
         }
         // The set starts, but the node is not suspected.
         (Some(Mutation::SuspectedPermitsNotLocked), Command::Suspect { .. }) => {
-            *command = Command::Activate {
-                set: leasehold_machines::commands::parse("spare"),
-                for_ms: None,
-                is_drill: false,
-            };
+            *command = Command::Activate { set: parse(BACKUP_SET), for_ms: None, is_drill: false };
         }
         // A crashed node's lease ends as if it had stopped.
         (Some(Mutation::FrozenUnitsNoOutage), &Command::Freeze { node, epoch, .. }) => {
@@ -92,6 +107,8 @@ pub(crate) fn mutate_operation(mutation: Option<Mutation>, operation: &mut Ledge
 pub(crate) fn mutate_view(mutation: Option<Mutation>, view: &mut NodeView) {
     if mutation == Some(Mutation::AnyMovedCallFrees) {
         view.allocations.iter_mut().for_each(|held| held.claim = Claim::Proven);
+    } else if mutation == Some(Mutation::AutonomyNeedsHome) {
+        view.allocations.iter_mut().for_each(|held| held.autonomy_ms = 0);
     }
 }
 

@@ -11,6 +11,7 @@ use leasehold_wire::v1::{checkout_answer, renew_answer};
 use super::LOADS;
 use super::faults::{CallerRecord, ServiceCase};
 use super::layout::{BACKUP_SET, SiteLayout};
+use super::mutations::mutate_witness;
 use crate::event::EngineIndex;
 use crate::mutation::Mutation;
 use crate::rng::SeededRng;
@@ -74,6 +75,7 @@ impl ServiceWorld {
         // The fault may come at any time between two heartbeats or renewals.
         let fault_at_ms = rng.below(10_000)
             + if case.layout == SiteLayout::WitnessAtHome { IDLE_FAULT_AT_MS } else { FAULT_AT_MS };
+        mutate_witness(&mut cluster, fault_at_ms - 100);
         for (after_ms, fault) in case.steps() {
             cluster.plan_fault(fault_at_ms + after_ms, fault);
         }

@@ -1,5 +1,5 @@
 //! Whose call it is, and how old. The simulator records both when a call begins, and checks every
-//! later answer by that record, whatever the call's later receipts say. A node is checked by the
+//! later answer against that record, whatever the call's later receipts say. A node is held to the
 //! policy and the evictions that it has received.
 
 use leasehold_grantor::message::{GrantorEffect, GrantorResponse};

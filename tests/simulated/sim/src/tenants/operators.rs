@@ -70,6 +70,7 @@ impl SimWorld {
             && let Some(Command::Bootstrap(config)) = bootstrap.first_mut()
         {
             config.level = FLOOR_LEVEL;
+            self.plan.begins_at_floor = true;
             let upgrade = SimFault::Tenants(TenantFault::Upgrade);
             self.plan.faults.push((rng.below(heal_at / 2), upgrade));
         }

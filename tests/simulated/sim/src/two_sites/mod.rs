@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use leasehold_grantor::AutonomyRecord;
 use leasehold_ledger::command::{AllocationAction, Command};
 use leasehold_ledger::id::{CheckoutId, NodeId};
-use leasehold_ledger::{HolderStep, SetState};
+use leasehold_ledger::{HolderStep, Placement, SetState};
 use leasehold_machines::EngineRequest;
 use leasehold_machines::clock::{MS, SECOND, TrueTime};
 use leasehold_machines::commands::{parse, place_command, unlimited_at};
@@ -54,13 +54,15 @@ impl SimWorld {
         let mut homes = vec![("eastern", "east"), ("backup", "west")];
         homes.extend([("floating", "east"), ("floating", "west")].get(self.rng.index(3)));
         for (set, home) in homes {
-            bootstrap.push(self.placement(set, Some(home)));
+            bootstrap.push(place_command(&self.raft.ledger, set, unlimited_at(home)));
             if self.plan.profile != FaultProfile::SingleFault && self.rng.chance_per_mille(150) {
                 let at = self.rng.below(self.plan.heal_at);
-                self.plan.faults.push((at, SimFault::Place { set, home: None }));
+                self.plan
+                    .faults
+                    .push((at, SimFault::Place { set, placement: Placement::default() }));
                 self.plan.faults.push((
                     self.rng.between(at, self.plan.heal_at),
-                    SimFault::Place { set, home: Some(home) },
+                    SimFault::Place { set, placement: unlimited_at(home) },
                 ));
             }
         }
@@ -90,18 +92,6 @@ impl SimWorld {
                 at += self.rng.between(SECOND, 2 * lease);
             }
         }
-    }
-
-    /// Gives the set an unlimited autonomy at `home`, or takes its placement back.
-    pub(crate) fn place(&mut self, set: &str, home: Option<&str>) {
-        if self.raft.leader.is_some() {
-            self.event_counts.count("fault unlimited autonomy given or taken");
-            self.append(vec![self.placement(set, home)], None);
-        }
-    }
-
-    fn placement(&self, set: &str, home: Option<&str>) -> Command {
-        place_command(&self.raft.ledger, set, home.map(unlimited_at).unwrap_or_default())
     }
 
     /// After the last fault, no removed node will run again.

@@ -1,4 +1,4 @@
-//! The mutations of unlimited autonomy. They change log entries and with the record on a node's disk.
+//! The mutations of unlimited autonomy. They change log entries and the record on a node's disk.
 
 use leasehold_grantor::{AutonomyRecord, PlannedStop};
 use leasehold_ledger::HolderStep;

@@ -322,11 +322,8 @@ impl GrantorFuzzer {
                         view,
                     })
                 });
-                self.grantor.on_peer_response(
-                    now,
-                    PeerRequestKey::Heartbeat { epoch, seq },
-                    response,
-                );
+                let key = PeerRequestKey::Heartbeat { epoch, seq };
+                self.grantor.on_peer_response(now, key, response);
             }
             GrantorStep::OperationAnswered(answer) => self.answer_operation(answer, is_steered),
             other @ (GrantorStep::HandedOver(..)

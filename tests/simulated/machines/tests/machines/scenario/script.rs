@@ -107,9 +107,6 @@ pub(super) fn run_command(world: &mut ScenarioWorld, tokens: &[&str]) -> Result<
         ["stop", ref names @ ..] => world.stop(names),
         ["timers", step] => world.cluster.timer_step_ms = parse_duration_ms(step)?,
         ["age", time] => world.age_ledger(parse_duration_ms(time)?),
-        ["keep", engines, node, time] => {
-            world.keep_renewing(&expand_engine_range(engines)?, node, parse_duration_ms(time)?)
-        }
         ["drain", name] => world.at_node(name, Grantor::drain),
         ["retire", name] => {
             let commands = world.at_node(name, Grantor::retire);
@@ -118,6 +115,28 @@ pub(super) fn run_command(world: &mut ScenarioWorld, tokens: &[&str]) -> Result<
         ["day", day] => world.set_time(parse(day)?, 0),
         ["noon", day] => world.set_time(parse(day)?, leasehold_ledger::HALF_DAY_MS),
         ["wait", time] => world.run_for(parse_duration_ms(time)?),
+        ["checkout" | "renew" | "keep" | "checkin", ..] => run_engine_command(world, tokens)?,
+        ["install", ref sets @ ..] => {
+            let sets = sets.split(|token| *token == "|").map(parse_set);
+            world.cluster.install(sets.collect::<Result<_, _>>()?);
+        }
+        _ => match report(world, tokens) {
+            Some(lines) => world.output.extend(lines),
+            None => {
+                let command = operator_command(world, tokens)?;
+                world.apply_operator_command(command);
+            }
+        },
+    }
+    world.run_until_idle();
+    Ok(())
+}
+
+fn run_engine_command(world: &mut ScenarioWorld, tokens: &[&str]) -> Result<(), String> {
+    match *tokens {
+        ["keep", engines, node, time] => {
+            world.keep_renewing(&expand_engine_range(engines)?, node, parse_duration_ms(time)?)
+        }
         ["checkout", engines, node, ref rest @ ..] => {
             let item = parse_checkout(rest)?;
             for engine in expand_engine_range(engines)? {
@@ -136,19 +155,8 @@ pub(super) fn run_command(world: &mut ScenarioWorld, tokens: &[&str]) -> Result<
                 world.checkin(&engine, node, rest.contains(&"unbroken"));
             }
         }
-        ["install", ref sets @ ..] => {
-            let sets = sets.split(|token| *token == "|").map(parse_set);
-            world.cluster.install(sets.collect::<Result<_, _>>()?);
-        }
-        _ => match report(world, tokens) {
-            Some(lines) => world.output.extend(lines),
-            None => {
-                let command = operator_command(world, tokens)?;
-                world.apply_operator_command(command);
-            }
-        },
+        _ => return Err("not a command".into()),
     }
-    world.run_until_idle();
     Ok(())
 }
 
