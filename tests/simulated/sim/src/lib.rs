@@ -11,7 +11,7 @@
 //! | `plan`, `fault` | the cluster and the faults that follow from a seed |
 //! | `world`, `event` | the loop and its queue |
 //! | `network`, `raft` | messages; an abstract replicated log |
-//! | `process`, `leader`, `wake` | a node: grantor, replica and allocator |
+//! | `process`, `leader`, `wake`, `deadlines` | a node: grantor, replica and allocator |
 //! | `engine`, `engine_responses`, `last_renewal`, `roaming` | an engine that follows the API's rules in code of its own |
 //! | `sdk` | the SDK's real state machine beside it |
 //! | `fault_injection`, `lasting_faults` | injecting faults, and leaving some in place |
@@ -42,6 +42,7 @@ mod checks;
 mod claim_checks;
 mod coverage;
 pub mod crowd;
+mod deadlines;
 mod engine;
 mod engine_responses;
 mod entitlements;

@@ -26,6 +26,7 @@ use leasehold_messages::{
 };
 use leasehold_types::entitlement::Date;
 
+use crate::deadlines::{MOVE_TIMEOUT_MS, OperationTimes};
 use crate::event::{
     EngineEnvelope, EngineIndex, MachineIndex, ProcessIndex, RpcId, SimEngineResponse, SimEvent,
     SimPeerMessage, SimPeerRequest, SimPeerResponse,
@@ -79,6 +80,7 @@ pub(crate) struct SimProcess {
     pub(crate) idle_wakes: u32,
     /// The epoch and number of the ledger operation whose response the grantor waits for.
     pub(crate) operation_in_flight: Option<(Epoch, u64)>,
+    operation_times: OperationTimes,
 }
 
 /// A request that waits for the grantor's answer.
@@ -117,11 +119,6 @@ pub(crate) enum AwaitedResponse {
     },
 }
 
-/// How long a grantor may take to answer a checkout that does not wait: its `NO_WAIT_TIMEOUT_MS`.
-const DECISION_TIMEOUT_MS: u64 = 450;
-/// How long it may take to answer a renewal or a check-in: its `MOVE_RESPONSE_TIMEOUT_MS`.
-const MOVE_TIMEOUT_MS: u64 = 1_000;
-
 impl SimProcess {
     pub(crate) fn new(machine: MachineIndex, host: &SimMachine, id: ProcessId) -> Self {
         Self {
@@ -152,6 +149,7 @@ impl SimProcess {
             wake_at: None,
             idle_wakes: 0,
             operation_in_flight: None,
+            operation_times: OperationTimes::default(),
         }
     }
 }
@@ -192,7 +190,8 @@ impl SimWorld {
         reply_to: SimReplyTo,
         item: &CheckoutItem,
     ) -> ResponseTicket {
-        let ticket = self.new_ticket(process, reply_to, item.wait_ms.max(DECISION_TIMEOUT_MS));
+        let least_ms = self.processes[process].operation_times.decision_timeout_ms(self.now);
+        let ticket = self.new_ticket(process, reply_to, item.wait_ms.max(least_ms));
         let state = &mut self.processes[process];
         // A retry joins its queued request, even if that may wait longer.
         let attempts = state.requests.values().filter(|other| other.request == Some(item.request));
@@ -341,6 +340,7 @@ impl SimWorld {
                 && key == (PeerRequestKey::Operate { epoch, number })
             {
                 *in_flight = None;
+                self.processes[process].operation_times.on_ended(self.now);
             }
         }
         let was_isolated = response.view().is_some_and(|view| view.partial_freeze_version > 0);
@@ -455,8 +455,10 @@ impl SimWorld {
             NodeRequest::ToLeader(mut request) => {
                 self.mutate_request(&mut request);
                 if let LeaderRequest::Operate { operation, .. } = &request {
-                    self.processes[process].operation_in_flight =
-                        Some((operation.epoch, operation.number));
+                    let (state, sent) =
+                        (&mut self.processes[process], (operation.epoch, operation.number));
+                    state.operation_in_flight = Some(sent);
+                    state.operation_times.on_sent(self.now, sent);
                 } else if let LeaderRequest::Heartbeat(heartbeat) = &request
                     && !heartbeat.report.autonomy.activations.is_empty()
                 {

@@ -13,6 +13,7 @@ use leasehold_ledger::id::{FeatureId, PoolId, SiteName};
 use leasehold_machines::clock::{MS, SECOND, TrueTime};
 use leasehold_messages::{FeatureUnits, ResponseTicket};
 
+use crate::deadlines::DECISION_TIMEOUT_MS;
 use crate::engine::{EngineRpc, EngineStage};
 use crate::event::{EngineIndex, ProcessIndex, RpcId};
 use crate::network::DeliveryOutcome;
@@ -25,8 +26,6 @@ use crate::world::SimWorld;
 const OVERTAKE_MARGIN: TrueTime = 2 * SECOND;
 /// With slower commits, the leader may forget a waiting request before its node can repeat it.
 const MAX_FAIR_COMMIT: TrueTime = 200 * MS;
-/// A request with `wait_ms = 0` is answered within this time.
-const DECISION_TIMEOUT: TrueTime = 450 * MS;
 
 /// What the simulator knows about waiting requests.
 #[derive(Clone, Debug, Default)]
@@ -170,7 +169,7 @@ impl SimWorld {
             return;
         }
         let elapsed = self.now - rpc.sent_at;
-        let wait = DECISION_TIMEOUT.max(attempt.item.wait_ms * MS);
+        let wait = DECISION_TIMEOUT_MS.max(attempt.item.wait_ms) * MS;
         // The node's clock may be fast.
         let wait = self.plan.timings.shorten_for_drift(wait / MS) * MS;
         // At its deadline, a request is denied even if units are on their way.
