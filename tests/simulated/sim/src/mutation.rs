@@ -128,7 +128,7 @@ mutations! {
         => ["engines may use"],
     /// Checkout moves (ADR 6): the ledger forgets where a checkout went while engines may still
     /// show its old receipt.
-    ForwardingRecordDroppedAtOnce = ("the ledger forgets where a checkout has moved", 40_000_046)
+    ForwardingRecordDroppedAtOnce = ("the ledger forgets where a checkout has moved", 40_000_022)
         => [LOST_CALL_PREFIX, "engines may use"],
     /// Checkout moves (ADR 12): the ledger forgets where merged units were while receipts still
     /// name that place.
@@ -173,7 +173,7 @@ mutations! {
     LedgerClockStopped = ("the ledger's clock stops", 21)
         => ["a backup set is active long after the last fault"],
     /// Failover: grantors keep granting from a backup set that is not needed any more.
-    DrainingSetGranted = ("a node keeps granting from a draining backup set", 59)
+    DrainingSetGranted = ("a node keeps granting from a draining backup set", 3)
         => ["which was closed or overdrawn"],
     /// Failover: an outage also activates a backup set after the site has become healthy.
     ActiveForHealthySite = ("a backup set is activated for a healthy site", 78)
@@ -303,10 +303,10 @@ mutations! {
     EvictionFreesAtOnce = ("an eviction frees units at once", 1_000_000_016)
         => ["scenario: units granted twice"],
     /// Evictions: nodes renew calls without a look at the orders.
-    EvictionIgnored = ("a node ignores an eviction", 1_000_000_038)
+    EvictionIgnored = ("a node ignores an eviction", 1_000_000_011)
         => ["an evicted call was renewed"],
     /// Evictions: an order has no fixed start time.
-    EvictionIgnoresAge = ("an eviction also hits younger calls", 1_000_000_002)
+    EvictionIgnoresAge = ("an eviction also hits younger calls", 1_000_000_003)
         => ["that was not evicted"],
     /// Tenants: at another node, a call belongs to its client's default tenant.
     MoveDropsTenant = ("a move drops the tenant", 1_000_000_014)
