@@ -4,7 +4,7 @@
 //!
 //! The name of an injected fault begins with `fault`.
 
-use crate::judge::Excuse;
+use crate::checkers::Excuse;
 use crate::runner::SeedsSummary;
 
 /// The kinds that must occur in a run with at least this many seeds. If one does not, the run has
@@ -53,6 +53,7 @@ const FREQUENT: &[&str] = &[
     "fault metering report lost",
     "fault metering report late",
     "fault metering table full",
+    "fault autonomy given or taken",
     "fault backup set activated by an operator",
     "fault check-in at another node",
     "fault check-in sent twice",
@@ -121,6 +122,7 @@ const FREQUENT: &[&str] = &[
     "merge refused",
     "moved units merged",
     "moves forgotten",
+    "next term granted",
     "node marked as isolated",
     "nothing to draw",
     "lease opening blocked by a competing process",
@@ -132,6 +134,8 @@ const FREQUENT: &[&str] = &[
     "reclaim from a node with a live lease",
     "renewal failed",
     "renewed",
+    "renewal moved a call to a witness",
+    "run with an autonomy without a home",
     "snapshot installed",
     "allocator started",
     "units drawn",
@@ -181,7 +185,6 @@ const OPTIONAL_KINDS: &[&str] = &[
     "callers served by a site without a quorum while faults stayed",
     "activation adopted",
     "backup set activated without a leader",
-    "fault unlimited autonomy given or taken",
     "inherited units claimed",
     "resumed after a crash",
     "resumed after a planned stop",
@@ -200,7 +203,7 @@ const OPTIONAL_KINDS: &[&str] = &[
 const TENANT_KINDS: [(u64, &[&str]); 3] = [
     (100, FREQUENT_WITH_TENANTS),
     (5_000, RARE_WITH_TENANTS),
-    (u64::MAX, &["scene played", "overdraft refused"]),
+    (u64::MAX, &["scenario played", "overdraft refused"]),
 ];
 
 const FREQUENT_WITH_TENANTS: &[&str] = &[

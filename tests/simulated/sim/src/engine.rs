@@ -13,12 +13,15 @@ use leasehold_grantor::message::CheckoutItem;
 use leasehold_grantor::receipt::Receipt;
 use leasehold_ledger::id::{NodeId, PoolId, RequestId};
 use leasehold_ledger::time::Moment;
+use leasehold_machines::EngineRequest;
+use leasehold_machines::clock::{LocalClock, MS, SECOND, TrueTime};
+use leasehold_machines::commands::parse;
 use leasehold_messages::FeatureUnits;
 use leasehold_types::limits::WAIT_MS_MAX;
 
-use crate::clock::{LocalClock, MS, SECOND, TrueTime};
-use crate::event::{EngineIndex, MachineIndex, RpcId, SimEngineRequest, SimEvent};
-use crate::judge::{FailedRenewal, LapseCause};
+use crate::checkers::{FailedRenewal, LapseCause};
+use crate::entitlements::{DENIED_FEATURES, FEATURES, UNMAINTAINED_BUILD};
+use crate::event::{EngineIndex, MachineIndex, RpcId, SimEvent};
 use crate::last_renewal::EndedCall;
 use crate::mutation::Mutation;
 use crate::network::DeliveryOutcome;
@@ -248,16 +251,15 @@ impl SimWorld {
     /// Requests up to three features. A few requests are for features or builds that must be
     /// denied.
     pub(crate) fn start_random_checkout(&mut self, engine: EngineIndex) {
-        let features = self.features.clone();
         let mut lines: Vec<FeatureUnits> = Vec::new();
         for _ in 0..self.rng.between(1, 3) {
-            let mut feature = &features[self.rng.index(features.len())];
+            let mut feature = FEATURES[self.rng.index(FEATURES.len())];
             if self.rng.chance_per_mille(20) {
-                feature = &self.denied_features[self.rng.index(self.denied_features.len())];
+                feature = DENIED_FEATURES[self.rng.index(DENIED_FEATURES.len())];
             }
-            if lines.iter().all(|line| line.feature != *feature) {
+            if lines.iter().all(|line| line.feature.as_str() != feature) {
                 let units = if self.rng.chance_per_mille(150) { 2 } else { 1 };
-                lines.push(FeatureUnits { feature: feature.clone(), units });
+                lines.push(FeatureUnits { feature: parse(feature), units });
             }
         }
         let may_wait =
@@ -277,7 +279,7 @@ impl SimWorld {
         if self.rng.chance_per_mille(100) {
             wait_ms = self.rng.between(1_500, 9_000).min(max_wait_ms);
         }
-        let engine_build = self.rng.chance_per_mille(10).then_some(self.unmaintained_build);
+        let engine_build = self.rng.chance_per_mille(10).then(|| parse(UNMAINTAINED_BUILD));
         let request = RequestId(self.rng.bytes16());
         let (client, tenant) = self.next_caller(engine);
         let item = CheckoutItem {
@@ -335,7 +337,7 @@ impl SimWorld {
             engine,
             node,
             kind,
-            SimEngineRequest::Checkout(item),
+            EngineRequest::Checkout(item),
             REQUEST_TIMEOUT + wait,
         );
         if let EngineStage::Requesting(attempt) = &mut self.engines[engine].stage {
@@ -358,7 +360,7 @@ impl SimWorld {
             let last = receipt.len() - 1;
             receipt[last] ^= 1;
         }
-        let request = SimEngineRequest::Renew { receipt, age_ms };
+        let request = EngineRequest::Renew { receipt, age_ms, uncounted_ms: 0 };
         let rpc_id = self.send_engine_request(engine, node, kind, request, REQUEST_TIMEOUT);
         if let Some(rpc) = self.engines[engine].rpcs_in_flight.get_mut(&rpc_id) {
             rpc.is_forged = is_forged;
@@ -391,7 +393,7 @@ impl SimWorld {
             engine,
             node,
             kind,
-            SimEngineRequest::Checkin { receipt, is_unbroken },
+            EngineRequest::Checkin { receipt, is_unbroken },
             REQUEST_TIMEOUT,
         );
     }
@@ -401,7 +403,7 @@ impl SimWorld {
         engine: EngineIndex,
         node: NodeSlot,
         kind: RpcKind,
-        request: SimEngineRequest,
+        request: EngineRequest,
         timeout: TrueTime,
     ) -> RpcId {
         let rpc_id = self.next_rpc_id();
@@ -488,7 +490,7 @@ impl SimWorld {
     pub(crate) fn lapse(&mut self, engine: EngineIndex, cause: LapseCause) {
         let EngineStage::Licensed(licensed) = &self.engines[engine].stage else { return };
         let licensed = licensed.clone();
-        self.judge_lost_call(engine, cause);
+        self.check_lost_call(engine, cause);
         let until = self.now + self.rng.below(SECOND);
         self.engines[engine].stage = EngineStage::Idle { until };
         self.check_in(engine, licensed.receipt.clone(), licensed.node);

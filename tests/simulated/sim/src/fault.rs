@@ -2,10 +2,11 @@
 //! the faults of a run before it begins, according to the run's [`FaultProfile`]. `fault_injection`
 //! carries each of them out at its time.
 
+use leasehold_ledger::Placement;
 use leasehold_ledger::command::Command;
 use leasehold_ledger::time::Timings;
+use leasehold_machines::clock::{MS, SECOND, TrueTime};
 
-use crate::clock::{MS, SECOND, TrueTime};
 use crate::event::{EngineIndex, MachineIndex};
 use crate::plan::{Aim, FaultProfile, RunPlan};
 use crate::rng::SeededRng;
@@ -124,10 +125,10 @@ pub(crate) enum SimFault {
     ChangeTimings(Timings),
     Order(FailoverOrder),
     Tenants(TenantFault),
-    /// An operator gives a set an unlimited autonomy at `home`, or takes it back.
+    /// An operator gives a set an autonomy, or takes it back.
     Place {
         set: &'static str,
-        home: Option<&'static str>,
+        placement: Placement,
     },
 }
 

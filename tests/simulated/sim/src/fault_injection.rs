@@ -3,10 +3,12 @@
 //! fault is due. A fault is skipped if it does not apply at that moment, such as the crash of a
 //! machine that is down. Each injected fault is counted for `coverage`.
 
+use leasehold_ledger::Placement;
 use leasehold_ledger::command::Command;
 use leasehold_ledger::time::Timings;
+use leasehold_machines::clock::{MS, SECOND, TrueTime};
+use leasehold_machines::commands::place_command;
 
-use crate::clock::{MS, SECOND, TrueTime};
 use crate::engine::EngineStage;
 use crate::event::{MachineIndex, ProcessIndex, SimEvent};
 use crate::fault::{FaultTarget, SimFault, stutter_ms};
@@ -49,9 +51,9 @@ impl SimWorld {
                 self.event_counts.count(&format!("fault partition, engine from node{direction}"));
                 let engine = NetworkPeer::Engine(engine);
                 let machine = NetworkPeer::Machine(machine);
-                self.partitions.partition(machine, engine, self.now + lasts);
+                self.network.partitions.partition(machine, engine, self.now + lasts);
                 if !is_one_way {
-                    self.partitions.partition(engine, machine, self.now + lasts);
+                    self.network.partitions.partition(engine, machine, self.now + lasts);
                 }
             }
             SimFault::LeaderChange => {
@@ -80,7 +82,7 @@ impl SimWorld {
                     self.machines[machine].apply_stalled_until = self.now + lasts;
                 }
             }
-            SimFault::Place { set, home } => self.place(set, home),
+            SimFault::Place { set, ref placement } => self.place(set, placement),
             SimFault::NewEntitlement => self.replace_entitlement(),
             SimFault::ChangeTimings(timings) => self.change_timings(timings),
             SimFault::Tenants(fault) => self.apply_tenant_fault(fault),
@@ -247,6 +249,7 @@ impl SimWorld {
         let direction = if is_back { "back" } else { "forward" };
         self.event_counts.count(&format!("fault wall clock stepped {direction}"));
         self.machines[machine].clock.step_wall(by_ms);
+        self.note_wall_step(by_ms);
         self.mark_unhealthy(machine);
     }
 
@@ -328,10 +331,10 @@ impl SimWorld {
             let isolated = NetworkPeer::Machine(machine);
             let other = NetworkPeer::Machine(other);
             if !is_one_way || is_outward {
-                self.partitions.partition(isolated, other, until);
+                self.network.partitions.partition(isolated, other, until);
             }
             if !is_one_way || !is_outward {
-                self.partitions.partition(other, isolated, until);
+                self.network.partitions.partition(other, isolated, until);
             }
         }
         if with_engines {
@@ -371,8 +374,8 @@ impl SimWorld {
     }
 
     fn partition_both_ways(&mut self, first: NetworkPeer, second: NetworkPeer, until: TrueTime) {
-        self.partitions.partition(first, second, until);
-        self.partitions.partition(second, first, until);
+        self.network.partitions.partition(first, second, until);
+        self.network.partitions.partition(second, first, until);
     }
 
     /// Partitions the machines that have a bit in `group_mask` from the others.
@@ -436,7 +439,7 @@ impl SimWorld {
         }
         self.event_counts.count("fault two processes under one node id");
         let site = self.machines[original].site.clone();
-        let duplicate = self.add_machine(node, site);
+        let duplicate = self.add_machine(node, site, self.machines[original].role);
         self.machines[duplicate].disk = self.machines[original].disk.clone();
         self.machines[original].is_retired = true;
         self.machines[original].health.replaced_at = Some(self.now);
@@ -458,6 +461,13 @@ impl SimWorld {
         }
         let after = self.raft.ledger.timings_change_number();
         self.append(vec![Command::SetTimings { after, timings }], None);
+    }
+
+    fn place(&mut self, set: &str, placement: &Placement) {
+        if self.raft.leader.is_some() {
+            self.event_counts.count("fault autonomy given or taken");
+            self.append(vec![place_command(&self.raft.ledger, set, placement.clone())], None);
+        }
     }
 
     /// Installs the next entitlement, or retries in 200 ms if there is no leader.

@@ -1,10 +1,10 @@
 //! Faults that stay. In these runs, only a *core* of the machines is healed at the end: a quorum, or
 //! one of two data centers. The others keep their faults for good, or get one. So nothing can wait
-//! for them to return. `judge` says which calls and callers the core must serve.
+//! for them to return. `checkers` says which calls and callers the core must serve.
 
 use leasehold_ledger::id::NodeId;
+use leasehold_machines::clock::{MS, TrueTime};
 
-use crate::clock::{MS, TrueTime};
 use crate::engine::EngineStage;
 use crate::event::{FinalCheckStep, MachineIndex};
 use crate::fault::{FaultTarget, SimFault};
@@ -39,7 +39,7 @@ impl SimWorld {
             NetworkPeer::Machine(machine) => outsiders.contains(&machine),
             NetworkPeer::Engine(_) => !heals_engines && !outsiders.is_empty() && peer != prober,
         };
-        self.partitions.prolong(self.now, FOR_GOOD, |from, to| stays(from) || stays(to));
+        self.network.partitions.prolong(self.now, FOR_GOOD, |from, to| stays(from) || stays(to));
         if self
             .raft
             .leader
@@ -95,7 +95,8 @@ impl SimWorld {
     /// Makes the prober ask a node of the core for all units that it must have.
     pub(crate) fn request_at_core(&mut self, attempt: usize) {
         let prober = self.plan.engines;
-        let core = self.core();
+        let mut core = self.core();
+        core.retain(|machine| !self.machines[*machine].is_witness());
         let Some(first) = core.first() else { return self.finish() };
         let site = self.machines[*first].site.clone();
         let nodes = core.iter().map(|machine| &self.machines[*machine]);

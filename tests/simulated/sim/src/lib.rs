@@ -10,39 +10,39 @@
 //! |---|---|
 //! | `plan`, `fault` | the cluster and the faults that follow from a seed |
 //! | `world`, `event` | the loop and its queue |
-//! | `clock` | true time, and the clocks that machines read |
 //! | `network`, `raft` | messages; an abstract replicated log |
-//! | `process`, `leader`, `wake` | a node: grantor, replica and allocator |
+//! | `process`, `leader`, `wake`, `deadlines` | a node: grantor, replica and allocator |
 //! | `engine`, `engine_responses`, `last_renewal`, `roaming` | an engine that follows the API's rules in code of its own |
 //! | `sdk` | the SDK's real state machine beside it |
 //! | `fault_injection`, `lasting_faults` | injecting faults, and leaving some in place |
 //! | `final_check` | the check after the last fault |
 //! | `members`, `entitlements` | membership changes; entitlements |
 //! | `checks`, `lease_checks`, `claim_checks` | invariants that must hold at any time |
-//! | `judge`, `health` | the guarantees, as engines see them; which faults affect a machine |
+//! | `checkers`, `health` | the guarantees, as engines see them; which faults affect a machine |
 //! | `failover` | operators' orders for sites and backup sets, and when a set must be active |
 //! | `waiters` | waiting requests, which must not be denied idle units |
 //! | `event_counts`, `coverage` | counts of each kind of event, and the kinds that must occur |
 //! | `mutation`, `*_mutations` | rules that are removed to test the simulator |
-//! | `tenants` | policies and evictions among the faults, with their checks and scenes |
+//! | `tenants` | policies and evictions among the faults, with their checks and scenarios |
 //! | `two_sites` | unlimited autonomy among the faults, with its checks |
 //! | `metering` | a simulation of billed usage, which must be counted once |
 //! | `vendor` | a simulation of 200 days with a vendor that can't always be reached |
 //! | `crowd` | a simulation of many features and calls, with the real SDK in the engines |
 //! | `service` | a simulation that counts the callers whom a fault costs their license |
 //! | `life` | a simulation of two data centers through renewals, purchases and maintenance |
-//! | `witness` | a simulation that compares the cluster's numbers with what engines saw |
-//! | `memory_cluster`, `testbed` | the simpler cluster of `machines`, on which `crowd`, `service`, `life`, `witness` and the scenes run |
+//! | `history_check` | a simulation that compares the cluster's numbers with what engines saw |
+//! | `testbed` | the simpler cluster of `leasehold_machines` with engines, on which `crowd`, `service`, `life`, `history_check` and the scenarios run |
 //! | `runner`, `results` | many seeds on all cores, and their results |
 //!
 //! **Not simulated:** Raft, whose guarantees are assumed; disks; wire formats.
 
 mod call_mutations;
+mod checkers;
 mod checks;
 mod claim_checks;
-mod clock;
 mod coverage;
 pub mod crowd;
+mod deadlines;
 mod engine;
 mod engine_responses;
 mod entitlements;
@@ -53,16 +53,13 @@ mod fault;
 mod fault_injection;
 mod final_check;
 mod health;
-mod judge;
+pub mod history_check;
 mod last_renewal;
 mod lasting_faults;
 mod leader;
 mod lease_checks;
 pub mod life;
 mod members;
-#[path = "../../machines/tests/machines/memory_cluster/mod.rs"]
-#[expect(dead_code, reason = "only the tests in `machines` use all of it")]
-mod memory_cluster;
 mod message_mutations;
 mod metering;
 mod mutation;
@@ -84,7 +81,6 @@ mod two_sites;
 pub mod vendor;
 mod waiters;
 mod wake;
-pub mod witness;
 mod world;
 
 pub use coverage::{missing_kinds, unknown_kinds};

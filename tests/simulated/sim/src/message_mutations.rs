@@ -1,4 +1,4 @@
-//! Mutations that tamper with messages between the state machines: commands before they are
+//! Mutations that change messages between the state machines: commands before they are
 //! committed, views (what the ledger tells a node about its allocations), responses and snapshots.
 //! A mutation removes one rule of the design, to test that the simulator detects that. `mutation`
 //! lists and describes them all.
@@ -6,22 +6,40 @@
 //! The simulator passes each such message through a function of this file. Unless the run has the
 //! matching mutation, the message stays unchanged.
 
+use std::collections::BTreeMap;
+
 use leasehold_ledger::command::{AllocationAction, Command, CommandOutcome};
 use leasehold_ledger::id::CheckoutId;
 use leasehold_ledger::testing::fixture::set_level;
 use leasehold_ledger::units::Units;
-use leasehold_ledger::{AllocationState, Ledger, Level, NodeView};
-use leasehold_messages::{
-    LedgerOperation, OpenLeaseOutcome, OpenLeaseResponse, OperationResponse, PeerResponse,
-};
+use leasehold_ledger::{AllocationState, Ledger, Level, NodeView, SetTable};
+use leasehold_machines::LeaderRequest;
+use leasehold_machines::commands::parse;
+use leasehold_messages::{OpenLeaseOutcome, OpenLeaseResponse, OperationResponse, PeerResponse};
 
-use crate::event::SimPeerRequest;
+use crate::entitlements::{LAST_DAY, NEXT_DAY};
 use crate::mutation::Mutation;
-use crate::tenants::tampering;
+use crate::tenants::mutations;
 use crate::world::SimWorld;
 
 /// Views are changed only from this version of the ledger on, because units must be granted first.
 const MIN_MUTATED_VERSION: u64 = 40;
+
+/// The last format level at which a witness has an autonomy, and its failure is never an outage.
+pub(crate) const LEVEL_WITH_AUTONOMOUS_WITNESSES: Level = Level(6);
+
+/// What mutations remember.
+#[derive(Debug, Default)]
+pub(crate) struct ForgedState {
+    /// For the mutation `ReclaimedTwice`, which gives checkouts other ids: the real id of each
+    /// alias.
+    pub(crate) aliases: BTreeMap<CheckoutId, CheckoutId>,
+    /// The previous snapshot, for the mutation `StaleSnapshotRestored`.
+    pub(crate) old_snapshot: Option<Ledger>,
+    /// License sets as they were earlier, for the mutations `DrainingSetGranted` and
+    /// `DenialsByOldSets`.
+    pub(crate) stale_sets: Option<SetTable>,
+}
 
 impl SimWorld {
     /// Applies a committed command to the ledger that the checks read.
@@ -40,12 +58,36 @@ impl SimWorld {
     }
 
     pub(crate) fn mutate_before_commit(&mut self, command: &mut Command) {
-        tampering::mutate_command(self.mutation, &self.raft.ledger, command);
+        mutations::mutate_command(self.mutation, &self.raft.ledger, command);
         match self.mutation {
             Some(Mutation::FreezeWithoutCompare) => self.skip_freeze_compare(command),
             Some(Mutation::LedgerClockStopped) => {
                 if let Command::Heartbeat { elapsed_ms, .. } = command {
                     *elapsed_ms = 0;
+                }
+            }
+            Some(Mutation::MidnightMissed) if matches!(command, Command::SetMorning { .. }) => {
+                *command = Command::SetDay { day: parse(LAST_DAY) };
+            }
+            Some(Mutation::TermBeginsEarly) if matches!(command, Command::SetDay { .. }) => {
+                *command = Command::SetMorning { day: parse(NEXT_DAY) };
+            }
+            Some(Mutation::WitnessGetsShare) => {
+                if let Command::Announce { announcement, .. } = command {
+                    announcement.grants_licenses = true;
+                }
+            }
+            Some(Mutation::WitnessHasAutonomy) => {
+                if let Command::Bootstrap(config) = command {
+                    config.level = LEVEL_WITH_AUTONOMOUS_WITNESSES;
+                }
+            }
+            Some(Mutation::FloatingAutonomyNotAwaited) => {
+                // Only a set without a home has an autonomy at west.
+                if let Command::Freeze { node, silent_ms, .. } = command
+                    && self.raft.ledger.site_of(*node) == Some(&self.entitlements.site(1))
+                {
+                    *silent_ms = u64::MAX;
                 }
             }
             Some(Mutation::AutonomyEndsWithLease) => {
@@ -90,18 +132,18 @@ impl SimWorld {
         for action in actions {
             if let AllocationAction::Reclaim { checkout, .. } = action {
                 let alias = CheckoutId(self.rng.bytes16());
-                self.aliases.insert(alias, *checkout);
+                self.forged.aliases.insert(alias, *checkout);
                 *checkout = alias;
             }
         }
     }
 
     pub(crate) fn mutated_view(&self, mut view: NodeView) -> NodeView {
-        tampering::mutate_view(self.mutation, &mut view);
+        mutations::mutate_view(self.mutation, &mut view);
         match self.mutation {
             Some(Mutation::ReclaimedTwice) => {
                 // The grantor knows the checkout by its real id, so undo the alias.
-                let real_id = |id| self.aliases.get(&id).copied().unwrap_or(id);
+                let real_id = |id| self.forged.aliases.get(&id).copied().unwrap_or(id);
                 for allocation in &mut view.allocations {
                     allocation.bound = allocation.bound.map(real_id);
                 }
@@ -148,11 +190,11 @@ impl SimWorld {
 
     /// Under the mutation `SameEpochAfterRestart`, answers a request for a lease with the lease of
     /// the previous process.
-    pub(crate) fn reuse_previous_epoch(&self, request: &SimPeerRequest) -> Option<PeerResponse> {
+    pub(crate) fn reuse_previous_epoch(&self, request: &LeaderRequest) -> Option<PeerResponse> {
         if self.mutation != Some(Mutation::SameEpochAfterRestart) {
             return None;
         }
-        let SimPeerRequest::Open(open) = request else { return None };
+        let LeaderRequest::Open(open) = request else { return None };
         let lease = self.raft.ledger.node(open.node)?.lease.as_ref()?;
         if !lease.live || lease.process == open.process {
             return None;
@@ -164,20 +206,29 @@ impl SimWorld {
         }))
     }
 
-    /// Under the mutation `UsedUnitsReturned`, a grantor returns all units of an allocation.
-    pub(crate) fn mutated_operation(&self, mut operation: LedgerOperation) -> LedgerOperation {
-        if self.mutation != Some(Mutation::UsedUnitsReturned) {
-            return operation;
-        }
-        for action in &mut operation.actions {
-            if let AllocationAction::Return { allocation, units } = action
-                && let Some(stored) = self.raft.ledger.allocation(*allocation)
-                && stored.state == AllocationState::Live
-            {
-                *units = stored.units.max(Units::ONE);
+    pub(crate) fn mutate_request(&self, request: &mut LeaderRequest) {
+        let ledger = &self.raft.ledger;
+        match (self.mutation, request) {
+            // The holder of the node's lease counts as ended, even if it still runs.
+            (Some(Mutation::PredecessorDeclaredEnded), LeaderRequest::Open(open)) => {
+                open.ended_processes =
+                    Vec::from_iter(ledger.lease(open.node).map(|lease| lease.process));
             }
+            (Some(Mutation::OneWayHeartbeatsCommitted), LeaderRequest::Heartbeat(heartbeat)) => {
+                heartbeat.last_answered_seq = heartbeat.seq;
+            }
+            (Some(Mutation::UsedUnitsReturned), LeaderRequest::Operate { operation, .. }) => {
+                for action in &mut operation.actions {
+                    if let AllocationAction::Return { allocation, units } = action
+                        && let Some(stored) = ledger.allocation(*allocation)
+                        && stored.state == AllocationState::Live
+                    {
+                        *units = stored.units.max(Units::ONE);
+                    }
+                }
+            }
+            _ => {}
         }
-        operation
     }
 
     /// Under the mutation `UsedUnitsClosed`, a node that stops reports that none of its units are
@@ -197,7 +248,7 @@ impl SimWorld {
         if self.mutation != Some(Mutation::StaleSnapshotRestored) {
             return newest;
         }
-        self.old_snapshot.replace(newest.clone()).unwrap_or(newest)
+        self.forged.old_snapshot.replace(newest.clone()).unwrap_or(newest)
     }
 }
 

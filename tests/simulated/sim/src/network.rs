@@ -7,10 +7,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::clock::{MS, SECOND, TrueTime};
+use leasehold_machines::EngineRequest;
+use leasehold_machines::clock::{MS, SECOND, TrueTime};
+
 use crate::event::{
-    EngineEnvelope, EngineIndex, MachineIndex, ProcessIndex, RpcId, SimEngineRequest,
-    SimEngineResponse, SimEvent, SimPeerMessage,
+    EngineEnvelope, EngineIndex, MachineIndex, ProcessIndex, RpcId, SimEngineResponse, SimEvent,
+    SimPeerMessage,
 };
 use crate::plan::DelayRange;
 use crate::world::SimWorld;
@@ -36,6 +38,14 @@ impl DeliveryOutcome {
     fn is_late_or_lost(self) -> bool {
         matches!(self, Self::Late | Self::Lost)
     }
+}
+
+/// The state of all links.
+#[derive(Debug, Default)]
+pub(crate) struct SimNetwork {
+    pub(crate) partitions: PartitionTable,
+    /// For each sender and receiver: the latest arrival of a message so far. It shows reordering.
+    pub(crate) last_arrival: BTreeMap<(NetworkPeer, NetworkPeer), TrueTime>,
 }
 
 /// For each pair of sender and receiver: until when their link is partitioned.
@@ -111,7 +121,7 @@ impl SimWorld {
         from: EngineIndex,
         to: MachineIndex,
         rpc_id: RpcId,
-        request: SimEngineRequest,
+        request: EngineRequest,
     ) {
         let message = EngineEnvelope { rpc_id, request };
         let event = SimEvent::AtMachine { machine: to, from, message };
@@ -156,7 +166,7 @@ impl SimWorld {
         delay: DelayRange,
         event: &SimEvent,
     ) -> DeliveryOutcome {
-        if self.partitions.is_partitioned(from, to, self.now) {
+        if self.network.partitions.is_partitioned(from, to, self.now) {
             self.event_counts.count("fault message cut off");
             return DeliveryOutcome::Partitioned;
         }
@@ -182,7 +192,7 @@ impl SimWorld {
                 // A long delay is a fault, too, so it ends when all faults are healed.
                 at = at.min(self.plan.heal_at.max(self.now + delay.max));
             }
-            let latest_arrival = self.last_arrival.entry((from, to)).or_default();
+            let latest_arrival = self.network.last_arrival.entry((from, to)).or_default();
             if at < *latest_arrival {
                 self.event_counts.count("fault message overtook another");
             }

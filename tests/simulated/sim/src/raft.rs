@@ -11,8 +11,8 @@
 use leasehold_ledger::command::{ActionOutcome, Command, CommandOutcome};
 use leasehold_ledger::id::NodeId;
 use leasehold_ledger::{Checkpoint, Ledger, check_transition};
+use leasehold_machines::clock::{MS, SECOND, TrueTime};
 
-use crate::clock::{MS, SECOND, TrueTime};
 use crate::event::{MachineIndex, ProcessIndex, SimEvent};
 use crate::fault::{FaultTarget, SimFault};
 use crate::network::NetworkPeer;
@@ -233,6 +233,7 @@ impl SimWorld {
             self.kill_after_merge(command, &outcome);
             self.kill_after_giving_away(command);
             self.check_unlimited_command(command);
+            self.check_witness_command(command, &outcome);
             outcomes.push(outcome);
         }
         self.raft.log[index].commands = commands;
@@ -274,8 +275,8 @@ impl SimWorld {
     pub(crate) fn is_connected(&self, first: MachineIndex, second: MachineIndex) -> bool {
         let first = NetworkPeer::Machine(first);
         let second = NetworkPeer::Machine(second);
-        !self.partitions.is_partitioned(first, second, self.now)
-            && !self.partitions.is_partitioned(second, first, self.now)
+        !self.network.partitions.is_partitioned(first, second, self.now)
+            && !self.network.partitions.is_partitioned(second, first, self.now)
     }
 
     /// The process on a machine, if it runs and is not paused.

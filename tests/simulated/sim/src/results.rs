@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 
+use leasehold_machines::clock::SECOND;
 use leasehold_results::{LayerResults, MutationResult};
 
-use crate::clock::SECOND;
+use crate::checkers::LOST_CALL_PREFIX;
 use crate::coverage::known_kinds;
-use crate::judge::LOST_CALL_PREFIX;
 use crate::runner::{SeedReport, SeedsSummary};
 use crate::service::missed_goals;
 use crate::vendor;
@@ -20,7 +20,7 @@ const FAULT_PREFIX: &str = "fault ";
 
 /// The rules that the simulator checks. Each text ends with the moments at which the rule is
 /// checked.
-const CHECKS: [&str; 25] = [
+const CHECKS: [&str; 27] = [
     "engines use no more units of a feature than its sets have had, after each grant and renewal",
     "a license has all units that its engine has asked for, after each grant and renewal",
     "units in valid checkouts <= allocated units, in true time, after each grant, renewal and \
@@ -40,6 +40,8 @@ const CHECKS: [&str; 25] = [
      equal, in a sample of their steps and at the end",
     "if a pool ends or has too many units in use, healthy nodes soon stop granting from it, at \
      each grant",
+    "healthy nodes grant a term only on its days, by true time, at each grant",
+    "a witness begins no call, and gets neither a share of a set nor an autonomy, at each grant and command",
     "each lost call has an excuse that the guarantees list; with one fault at a time, only an \
      autonomy is one",
     "if faults stay, a healed quorum or site grants all that the guarantees let it, at the end",
@@ -212,7 +214,7 @@ pub fn mutations(header: LayerResults, mutations: &[MutationResult]) -> LayerRes
 
 /// The results of the comparison between the cluster's numbers and what engines saw.
 #[must_use]
-pub fn witness(header: LayerResults, summary: &SeedsSummary) -> LayerResults {
+pub fn history_check(header: LayerResults, summary: &SeedsSummary) -> LayerResults {
     let mut volume = BTreeMap::from([("seeds".to_owned(), summary.seeds)]);
     let mut faults = BTreeMap::new();
     for (kind, times) in summary.event_counts.iter() {
@@ -224,7 +226,7 @@ pub fn witness(header: LayerResults, summary: &SeedsSummary) -> LayerResults {
     LayerResults {
         volume,
         faults,
-        checks: WITNESS_CHECKS.map(str::to_owned).to_vec(),
+        checks: HISTORY_CHECKS.map(str::to_owned).to_vec(),
         violations: summary.failures.len() as u64,
         not_covered: vec![
             "the stored history, and how commands merge and print it: `make chaos` covers them"
@@ -235,12 +237,12 @@ pub fn witness(header: LayerResults, summary: &SeedsSummary) -> LayerResults {
     }
 }
 
-const WITNESS_CHECKS: [&str; 7] = [
+const HISTORY_CHECKS: [&str; 7] = [
     "no peak is above the units in force, or more than 2 % or one unit above the truth, each minute",
     "peak and average are within 2 % or one unit of the truth, in each minute that is fully known",
-    "counts of callers and lost calls are right or marked as not exact, each minute and each scene",
-    "all numbers are known in scenes in which no node fails, and at the end of every scene",
-    "the list of denials has each engine's callers and lost calls once, after each scene",
+    "counts of callers and lost calls are right or marked as not exact, each minute and each scenario",
+    "all numbers are known in scenarios in which no node fails, and at the end of every scenario",
+    "the list of denials has each engine's callers and lost calls once, after each scenario",
     "the list of holders has each engine's calls under its address, every 5 seconds",
     "no license was granted in a recorded outage, and each long time without one is recorded",
 ];
@@ -274,7 +276,8 @@ pub fn life(header: LayerResults, summary: &SeedsSummary) -> LayerResults {
     }
 }
 
-const SERVICE_CHECKS: [&str; 3] = [
+const SERVICE_CHECKS: [&str; 4] = [
+    "an activation counts within two heartbeats after an engine has got its first unit",
     "no call is lost unless the outage outlasts its license, in each run",
     "service is normal after the time that the fault may take, in each run",
     "the share of denied callers is within the goal for the fault and the load, over all runs",

@@ -2,7 +2,7 @@
 //! design, to test that the simulator detects that. `mutation` lists and describes them all.
 
 use leasehold_ledger::command::Command;
-use leasehold_ledger::id::{AllocationId, ProcessId};
+use leasehold_ledger::id::AllocationId;
 use leasehold_ledger::time::{Moment, Timings};
 use leasehold_ledger::{AllocationState, Catalog, FrozenLease, Replica, SetState};
 use leasehold_messages::PeerRequestKey;
@@ -10,7 +10,7 @@ use leasehold_messages::PeerRequestKey;
 use crate::event::ProcessIndex;
 use crate::mutation::Mutation;
 use crate::process::AwaitedResponse;
-use crate::tenants::tampering;
+use crate::tenants::mutations;
 use crate::world::SimWorld;
 
 /// The token of forged proposals. No allocator uses it.
@@ -19,7 +19,7 @@ const FORGED_TOKEN: u64 = u64::MAX;
 impl SimWorld {
     /// The catalog (timings, pools and license sets) as grantors get it under this run's mutation.
     pub(crate) fn mutated_catalog(&self, mut catalog: Catalog) -> Catalog {
-        tampering::mutate_catalog(self.mutation, &mut catalog);
+        mutations::mutate_catalog(self.mutation, &mut catalog);
         let timings = catalog.timings;
         match self.mutation {
             Some(Mutation::HolderIgnoresDrift) => {
@@ -49,12 +49,12 @@ impl SimWorld {
             Some(Mutation::DrainingSetGranted) => {
                 let backup = catalog.sets.get(&self.entitlements.backup_set());
                 let is_draining = backup.is_some_and(|set| set.state == SetState::Draining);
-                if is_draining && let Some(sets) = &self.stale_sets {
+                if is_draining && let Some(sets) = &self.forged.stale_sets {
                     catalog.sets = sets.clone();
                 }
             }
             Some(Mutation::DenialsByOldSets) => {
-                if let Some(sets) = &self.stale_sets {
+                if let Some(sets) = &self.forged.stale_sets {
                     catalog.sets = sets.clone();
                 }
             }
@@ -84,22 +84,6 @@ impl SimWorld {
             }
         }
         PeerRequestKey::Heartbeat { epoch, seq: newest_seq }
-    }
-
-    /// Under the mutation `PredecessorDeclaredEnded`, a process reports the holder of its node's
-    /// lease as ended, even if that one still runs.
-    pub(crate) fn mutated_predecessors(
-        &self,
-        process: ProcessIndex,
-        ended_processes: Vec<ProcessId>,
-    ) -> Vec<ProcessId> {
-        if self.mutation != Some(Mutation::PredecessorDeclaredEnded) {
-            return ended_processes;
-        }
-        let Some(node) = self.raft.ledger.node(self.processes[process].node) else {
-            return ended_processes;
-        };
-        node.lease.iter().map(|lease| lease.process).collect()
     }
 
     /// Proposes commands in the leader's name that its allocator would propose only later, or
@@ -140,6 +124,17 @@ impl SimWorld {
                 let finish =
                     pending_change.map(|(change, _)| Command::FinishTimingsChange { change });
                 finish.into_iter().collect()
+            }
+            Some(Mutation::HealthyNodeSuspected) => {
+                let leases = self.processes[process].replica.ledger.connected_leases();
+                let trusted = leases.filter(|(_, lease)| !lease.is_suspected);
+                trusted
+                    .map(|(node, lease)| Command::Suspect {
+                        node,
+                        epoch: lease.epoch,
+                        seq: lease.seq,
+                    })
+                    .collect()
             }
             Some(_) | None => return,
         };

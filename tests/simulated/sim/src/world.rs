@@ -6,28 +6,28 @@
 //! A machine is a computer with a clock and a disk. A process is one run of a node on it. An engine
 //! is a client that checks out licenses for its calls.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use leasehold_grantor::AutonomyRecord;
 use leasehold_grantor::receipt::ReceiptKeyring;
-use leasehold_grantor::{AutonomyRecord, GrantorConfig};
-use leasehold_ledger::id::{
-    AllocationId, CheckoutId, Epoch, FeatureId, NodeId, PoolId, ProcessId, SiteName,
-};
+use leasehold_ledger::Ledger;
+use leasehold_ledger::command::Command;
+use leasehold_ledger::id::{NodeId, ProcessId, SiteName};
 use leasehold_ledger::time::Moment;
-use leasehold_ledger::{ActivationCause, Ledger, SetTable};
-use leasehold_types::entitlement::Date;
+use leasehold_machines::clock::{LocalClock, MS, NOON_TO_MIDNIGHT_MS, SECOND, TrueTime};
+use leasehold_machines::commands::{admission_commands, node_name, place_command, receipt_keys};
+use leasehold_machines::{EventQueue, NodeRole};
 
-use crate::clock::{LocalClock, MS, NOON_TO_MIDNIGHT_MS, SECOND, TrueTime};
+use crate::checkers::CheckerNotes;
 use crate::engine::{EngineStage, NodeSlot, SimEngine};
-use crate::entitlements::{EntitlementGenerator, receipt_keys};
-use crate::event::{
-    EngineIndex, FinalCheckStep, MachineIndex, ProcessIndex, RpcId, SimEvent, SimEventQueue,
-};
+use crate::entitlements::EntitlementGenerator;
+use crate::event::{EngineIndex, FinalCheckStep, MachineIndex, ProcessIndex, RpcId, SimEvent};
 use crate::event_counts::EventCounts;
+use crate::failover::BackupWatch;
+use crate::final_check::FinalCheck;
 use crate::health::MachineHealth;
-use crate::judge::JudgeNotes;
+use crate::lease_checks::LeaseHistory;
+use crate::message_mutations::ForgedState;
 use crate::mutation::Mutation;
-use crate::network::{NetworkPeer, PartitionTable};
+use crate::network::SimNetwork;
 use crate::plan::{FaultProfile, RunPlan};
 use crate::process::SimProcess;
 use crate::raft::AbstractRaft;
@@ -40,7 +40,7 @@ use crate::waiters::FairnessTracker;
 #[derive(Debug)]
 pub(crate) struct SimWorld {
     pub(crate) now: TrueTime,
-    pub(crate) queue: SimEventQueue,
+    pub(crate) queue: EventQueue<SimEvent>,
     pub(crate) rng: SeededRng,
     pub(crate) plan: RunPlan,
     pub(crate) event_counts: EventCounts,
@@ -50,72 +50,31 @@ pub(crate) struct SimWorld {
     pub(crate) processes: Vec<SimProcess>,
     pub(crate) engines: Vec<SimEngine>,
     pub(crate) sdk: Option<SdkProgram>,
-    pub(crate) partitions: PartitionTable,
-    /// For each sender and receiver: the latest arrival of a message so far. It shows reordering.
-    pub(crate) last_arrival: BTreeMap<(NetworkPeer, NetworkPeer), TrueTime>,
     /// Whether all faults have ended, so that the final check has begun.
     pub(crate) is_healed: bool,
     /// The members whose faults stay after that.
     pub(crate) outsiders: Vec<MachineIndex>,
     pub(crate) entitlements: EntitlementGenerator,
-    /// What engines ask for: see the methods of [`EntitlementGenerator`] with the same names.
-    pub(crate) features: Vec<FeatureId>,
-    pub(crate) denied_features: Vec<FeatureId>,
-    pub(crate) unmaintained_build: Date,
     /// Lets the checks read the receipts that engines hold.
     pub(crate) receipt_keys: ReceiptKeyring,
     pub(crate) mutation: Option<Mutation>,
-    /// For the mutation `ReclaimedTwice`, which gives checkouts other ids: the real id of each
-    /// alias.
-    pub(crate) aliases: BTreeMap<CheckoutId, CheckoutId>,
-    /// The previous snapshot, for the mutation `StaleSnapshotRestored`.
-    pub(crate) old_snapshot: Option<Ledger>,
-    /// License sets as they were earlier, for the mutations `DrainingSetGranted` and
-    /// `DenialsByOldSets`.
-    pub(crate) stale_sets: Option<SetTable>,
-    /// Why the backup set was active after the last command.
-    pub(crate) backup_causes: BTreeSet<ActivationCause>,
     /// The first broken rule. It ends the run.
     pub(crate) violation: Option<String>,
     /// Lines of the trace, if one is kept.
     pub(crate) trace_lines: Option<Vec<String>>,
-    pub(crate) judge: JudgeNotes,
+    pub(crate) notes: CheckerNotes,
     /// The calls that were lost with an excuse.
     pub(crate) lost_calls: Vec<String>,
     /// The largest excess of a pool's units in use over its allocated units.
     pub(crate) over_issued: u64,
-    /// When the ledger last moved each checkout.
-    pub(crate) moved_at: BTreeMap<CheckoutId, TrueTime>,
-    /// The checkouts that were reclaimed, with the allocations that their units came from.
-    pub(crate) reclaimed: BTreeSet<(CheckoutId, AllocationId)>,
-    /// Allocations that no node may grant from any more.
-    pub(crate) ended_allocations: BTreeSet<AllocationId>,
-    /// Epochs in which this is true for all allocations.
-    pub(crate) ended_epochs: BTreeSet<Epoch>,
-    /// Since when a pool has had more units allocated than entitled, or has been closed.
-    pub(crate) pool_closed_since: BTreeMap<PoolId, TrueTime>,
-    /// The ledger's version at which that was last so, or ended.
-    pub(crate) pool_closed_until: BTreeMap<PoolId, u64>,
-    /// The value of `count_drawable_pools` when the final check asked for all free units.
-    pub(crate) drawable_pools_at_request: usize,
-    /// Whether running calls were being switched to other pools at that time, or since.
-    pub(crate) has_switched_since_request: bool,
-    /// Whether it has asked a second time because a backup set was active.
-    pub(crate) has_asked_again: bool,
-    /// When an engine last got a grant that it neither uses nor gives back.
-    pub(crate) grant_abandoned_at: TrueTime,
     pub(crate) tenants: TenantOracle,
     pub(crate) two_sites: TwoSiteOracle,
     pub(crate) fairness: FairnessTracker,
-    /// The number and activation delay of an outage whose backup set is not active yet, and
-    /// since when there has been a working leader during it.
-    pub(crate) backup_pending: Option<((u64, u64), TrueTime)>,
-    /// When the final check of all units began.
-    pub(crate) accounting_started_at: Option<TrueTime>,
-    /// Since when that check waits only for the answers to operations.
-    pub(crate) operations_awaited_since: Option<TrueTime>,
-    /// When the leader last allocated units that no grantor had asked for.
-    pub(crate) preallocated_at: TrueTime,
+    pub(crate) network: SimNetwork,
+    pub(crate) forged: ForgedState,
+    pub(crate) leases: LeaseHistory,
+    pub(crate) backup_watch: BackupWatch,
+    pub(crate) final_check: FinalCheck,
     pub(crate) is_finished: bool,
     last_rpc_id: RpcId,
 }
@@ -125,6 +84,7 @@ pub(crate) struct SimWorld {
 pub(crate) struct SimMachine {
     pub(crate) node: NodeId,
     pub(crate) site: SiteName,
+    pub(crate) role: NodeRole,
     pub(crate) clock: LocalClock,
     pub(crate) process: Option<ProcessIndex>,
     pub(crate) disk: SimDisk,
@@ -160,6 +120,16 @@ pub(crate) struct UnobservedClockFaults {
     pub(crate) was_set_back: bool,
 }
 
+impl SimMachine {
+    pub(crate) fn is_witness(&self) -> bool {
+        self.role == NodeRole::Witness
+    }
+
+    pub(crate) fn admission_commands(&self) -> Vec<Command> {
+        admission_commands(self.node, node_name(self.node), &self.site, self.role)
+    }
+}
+
 impl SimWorld {
     pub(crate) fn new(seed: u64, mutation: Option<Mutation>, is_traced: bool) -> Self {
         let mut rng = SeededRng::new(seed);
@@ -167,7 +137,7 @@ impl SimWorld {
         let entitlements = EntitlementGenerator::new(&plan);
         let mut world = Self {
             now: 0,
-            queue: SimEventQueue::default(),
+            queue: EventQueue::default(),
             rng,
             event_counts: EventCounts::default(),
             raft: AbstractRaft::default(),
@@ -175,42 +145,24 @@ impl SimWorld {
             processes: Vec::new(),
             engines: Vec::new(),
             sdk: None,
-            partitions: PartitionTable::default(),
-            last_arrival: BTreeMap::new(),
             is_healed: false,
             outsiders: Vec::new(),
-            features: entitlements.features(),
-            denied_features: entitlements.denied_features(),
-            unmaintained_build: entitlements.unmaintained_build(),
             receipt_keys: receipt_keys(),
             entitlements,
             mutation,
-            aliases: BTreeMap::new(),
-            old_snapshot: None,
-            stale_sets: None,
-            backup_causes: BTreeSet::new(),
             violation: None,
             trace_lines: is_traced.then(Vec::new),
-            judge: JudgeNotes::default(),
+            notes: CheckerNotes::default(),
             lost_calls: Vec::new(),
             over_issued: 0,
-            moved_at: BTreeMap::new(),
-            reclaimed: BTreeSet::new(),
-            ended_allocations: BTreeSet::new(),
-            ended_epochs: BTreeSet::new(),
-            pool_closed_since: BTreeMap::new(),
-            pool_closed_until: BTreeMap::new(),
-            drawable_pools_at_request: 0,
-            has_switched_since_request: false,
-            has_asked_again: false,
-            grant_abandoned_at: 0,
             tenants: TenantOracle::new(seed),
             two_sites: TwoSiteOracle::default(),
             fairness: FairnessTracker::default(),
-            backup_pending: None,
-            accounting_started_at: None,
-            operations_awaited_since: None,
-            preallocated_at: 0,
+            network: SimNetwork::default(),
+            forged: ForgedState::default(),
+            leases: LeaseHistory::default(),
+            backup_watch: BackupWatch::default(),
+            final_check: FinalCheck::default(),
             is_finished: false,
             last_rpc_id: 0,
             plan,
@@ -224,7 +176,12 @@ impl SimWorld {
         for index in 0..self.plan.machines {
             let site = self.entitlements.site(index % self.plan.sites);
             let node = NodeId(index as u64 + 1);
-            self.add_machine(node, site);
+            let is_witness = self.plan.witness == Some(index);
+            self.add_machine(
+                node,
+                site,
+                if is_witness { NodeRole::Witness } else { NodeRole::Granting },
+            );
         }
         // An additional engine asks for all free units in the final check.
         for engine in 0..=self.plan.engines {
@@ -233,6 +190,14 @@ impl SimWorld {
         self.start_sdk();
         let mut bootstrap =
             self.entitlements.bootstrap_commands(&self.plan, &self.machines, &mut self.rng);
+        if self.plan.has_floating_autonomy {
+            self.event_counts.count("run with an autonomy without a home");
+            bootstrap.push(place_command(
+                &self.raft.ledger,
+                "floating",
+                self.plan.timed_autonomy(),
+            ));
+        }
         self.plan_two_sites(&mut bootstrap);
         self.plan_tenant_faults(&mut bootstrap);
         self.append(bootstrap, None);
@@ -247,18 +212,24 @@ impl SimWorld {
         self.queue.push(self.plan.heal_at, SimEvent::FinalCheck(FinalCheckStep::Heal));
     }
 
-    pub(crate) fn add_machine(&mut self, node: NodeId, site: SiteName) -> MachineIndex {
+    pub(crate) fn add_machine(
+        &mut self,
+        node: NodeId,
+        site: SiteName,
+        role: NodeRole,
+    ) -> MachineIndex {
         let limit_ppm = i64::try_from(self.plan.initial_timings.clock_drift_ppm).unwrap_or(0);
         let mut clock = self.random_clock(limit_ppm);
         if let Some(at) = self.plan.last_day_ends_at {
-            // Wall clocks start at noon. Set this one forward, so that it reaches the next noon on time,
-            // when a contract without a successor ends.
-            let skip_ms = (2 * NOON_TO_MIDNIGHT_MS).saturating_sub(at / MS);
+            // Wall clocks start at noon. Set this one forward, so that the term ends on time.
+            let half_days = if self.plan.has_next_term { 1 } else { 2 };
+            let skip_ms = (half_days * NOON_TO_MIDNIGHT_MS).saturating_sub(at / MS);
             clock.step_wall(i64::try_from(skip_ms).unwrap_or(0));
         }
         self.machines.push(SimMachine {
             node,
             site,
+            role,
             clock,
             process: None,
             disk: SimDisk::default(),
@@ -309,7 +280,7 @@ impl SimWorld {
             avoid_until: vec![Moment::default(); nodes.len()],
             nodes: nodes.into_iter().map(|(_, _, node)| node).collect(),
             stage: EngineStage::Idle { until },
-            rpcs_in_flight: BTreeMap::new(),
+            rpcs_in_flight: Default::default(),
             accepts_late_responses: self.rng.chance_per_mille(300),
             wake_at: None,
             lapsed: None,
@@ -325,11 +296,8 @@ impl SimWorld {
     /// `ended_processes` have ended.
     pub(crate) fn start_process(&mut self, machine: MachineIndex, ended_processes: Vec<ProcessId>) {
         let process = self.processes.len();
-        let host = &self.machines[machine];
-        let config =
-            GrantorConfig { node: host.node, site: host.site.clone(), max_units_per_client: None };
         let id = ProcessId(self.rng.bytes16());
-        let mut new_process = SimProcess::new(machine, config, id);
+        let mut new_process = SimProcess::new(machine, &self.machines[machine], id);
         let host = &mut self.machines[machine];
         host.clock.unfreeze(self.now);
         host.clock_faults = UnobservedClockFaults::default();
@@ -392,9 +360,7 @@ impl SimWorld {
     fn defer_or_drop(&mut self, at: TrueTime, event: &SimEvent) -> bool {
         let process = match event {
             SimEvent::AtMachine { machine, .. }
-            | SimEvent::Sdk(
-                SdkEvent::AtMachine { machine, .. } | SdkEvent::ReportAtMachine { machine, .. },
-            ) => self.machines[*machine].process,
+            | SimEvent::Sdk(SdkEvent::AtMachine { machine, .. }) => self.machines[*machine].process,
             SimEvent::AtProcess { process, .. }
             | SimEvent::PeerTimeout { process, .. }
             | SimEvent::ProcessWake { process }

@@ -4,7 +4,7 @@
 //!
 //! A line decides when its calls begin and end, and the machine does the rest. The line's
 //! [`EngineStage`] mirrors the machine's notices, so all safety checks count its license.
-//! `transport` carries the requests, and `renewals` shows the lines' renewals to the judge.
+//! `transport` carries the requests, and `renewals` shows the lines' renewals to the checker.
 
 mod renewals;
 mod transport;
@@ -17,11 +17,11 @@ use leasehold_client::state_machine::{
 };
 use leasehold_grantor::message::CheckoutItem;
 use leasehold_ledger::time::Moment;
+use leasehold_machines::clock::{MS, TrueTime};
 use leasehold_wire::v1::{self, checkout_answer, renew_answer};
 use renewals::BatchedRenewal;
 use transport::ReceivedBatch;
 
-use crate::clock::{MS, TrueTime};
 use crate::engine::{CheckoutAttempt, EngineStage, LicensedCall};
 use crate::event::{EngineIndex, MachineIndex, RpcId, SimEvent};
 use crate::testbed::SDK_TIMEOUTS;
@@ -205,7 +205,7 @@ impl SimWorld {
             ClientNotice::Lapsed { key, denied: None, .. } => {
                 let Some(line) = self.line_of(key) else { return };
                 self.event_counts.count("SDK call lapsed");
-                self.judge_sdk_lapse(line);
+                self.check_sdk_lapse(line);
                 self.await_license(line, self.engine_moment(line) + 2 * self.plan.timings.lease_ms);
             }
             ClientNotice::Refused { key, .. } => {

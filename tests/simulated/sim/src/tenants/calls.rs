@@ -1,5 +1,5 @@
-//! Whose call it is, and how old. The simulator records both when a call begins, and judges every
-//! later answer by that record, whatever the call's later receipts say. A node is judged by the
+//! Whose call it is, and how old. The simulator records both when a call begins, and checks every
+//! later answer against that record, whatever the call's later receipts say. A node is held to the
 //! policy and the evictions that it has received.
 
 use leasehold_grantor::message::{GrantorEffect, GrantorResponse};
@@ -7,10 +7,10 @@ use leasehold_grantor::receipt::Receipt;
 use leasehold_ledger::Catalog;
 use leasehold_ledger::id::{CheckoutId, ClientId, Epoch, TenantId};
 use leasehold_ledger::policy::{ActivePolicy, CallTag, PolicyRule};
+use leasehold_machines::clock::{MS, SECOND, TrueTime};
 use leasehold_messages::{Denial, DenialKind, FeatureUnits};
 
 use super::caps::CapExceptions;
-use crate::clock::{MS, SECOND, TrueTime};
 use crate::engine::EngineStage;
 use crate::event::{EngineIndex, ProcessIndex};
 use crate::plan::SLOW_SYNCS;

@@ -10,7 +10,7 @@
 //! * The call runs under a failed lease of a site whose backup set is active, and that set has a
 //!   feature of the cap. If the node's next lease inherits the call, this lasts until it has told the leader.
 //!
-//! Both end for a granting node when it receives a later state of the ledger. A call that needs no permits is judged
+//! Both end for a granting node when it receives a later state of the ledger. A call that needs no permits is checked
 //! only against the others of its node.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,10 +19,10 @@ use leasehold_grantor::receipt::Receipt;
 use leasehold_ledger::id::{AllocationId, CheckoutId, Epoch, PoolId};
 use leasehold_ledger::policy::Cap;
 use leasehold_ledger::{AllocationState, SetRecord};
+use leasehold_machines::clock::MS;
 use leasehold_messages::FeatureUnits;
 
 use super::calls::CallFacts;
-use crate::clock::MS;
 use crate::engine::EngineStage;
 use crate::event::ProcessIndex;
 use crate::process::SimProcess;
@@ -70,6 +70,9 @@ impl SimWorld {
     fn record_covered_leases(&mut self) {
         let ledger = &self.raft.ledger;
         let covered_site = self.entitlements.site(0);
+        // A suspicion excuses nothing unless the simulator has given the node a fault.
+        let ready = (0..self.machines.len()).filter(|machine| self.ready_since(*machine).is_some());
+        let ready: BTreeSet<_> = ready.map(|machine| self.machines[machine].node).collect();
         let covered_until = &mut self.tenants.promises.covered_until;
         let mut failed_nodes = BTreeSet::new();
         for (_, allocation) in ledger.allocations() {
@@ -79,7 +82,7 @@ impl SimWorld {
                 && node.lease.as_ref().is_some_and(|lease| {
                     lease.epoch == allocation.epoch
                         && lease.is_live_and_connected()
-                        && !lease.is_suspected
+                        && (!lease.is_suspected || ready.contains(&allocation.node))
                 });
             if node.site != covered_site || works {
                 continue;
@@ -127,7 +130,7 @@ impl SimWorld {
         if self.plan.has_unlimited_sets
             && self.processes[process].grantor.status().epoch.is_none()
             && let Ok(receipt) = self.receipt_keys.open(presented)
-            && self.ended_epochs.contains(&receipt.epoch)
+            && self.leases.ended_epochs.contains(&receipt.epoch)
             && let Some(call) = self.tenants.calls.get_mut(&receipt.checkout)
         {
             call.exceptions.unreported_in = Some(receipt.epoch);
@@ -140,7 +143,7 @@ impl SimWorld {
         if let Some(call) = self.tenants.calls.get_mut(&checkout)
             && ledger
                 .allocation(source)
-                .is_some_and(|held| !self.ended_epochs.contains(&held.epoch))
+                .is_some_and(|held| !self.leases.ended_epochs.contains(&held.epoch))
         {
             call.exceptions.unreported_until = ledger.version().checked_sub(1);
         }
@@ -164,7 +167,7 @@ impl SimWorld {
                 *unreported_in == epoch
                     || (call.epoch == epoch
                         && (self.plan.has_unlimited_sets
-                            || self.ended_epochs.contains(unreported_in)))
+                            || self.leases.ended_epochs.contains(unreported_in)))
             };
             if call.exceptions.unreported_in.take_if(is_reported).is_some() {
                 call.exceptions.unreported_until = state.grantor.synced_version().checked_sub(1);
@@ -185,7 +188,7 @@ impl SimWorld {
         }
         let caps = self.tenants.promises.caps.values();
         let caps = caps.filter(|cap| cap.tenant == tenant && units_under(cap, lines) > 0);
-        for verdict in caps.map(|cap| self.judge_cap(process, cap)).collect::<Vec<_>>() {
+        for verdict in caps.map(|cap| self.check_cap(process, cap)).collect::<Vec<_>>() {
             match verdict {
                 Ok(kind) => self.event_counts.count(kind),
                 Err(violation) => self.record_violation(violation),
@@ -227,7 +230,7 @@ impl SimWorld {
                 && other.epoch == receipt.epoch
                 && other.tag.tenant == receipt.tag.tenant
                 && !self.was_renewed_elsewhere(other.checkout, self.processes[process].machine)
-                && !self.moved_at.contains_key(&other.checkout)
+                && !self.leases.moved_at.contains_key(&other.checkout)
         });
         let all_lines: Vec<FeatureUnits> = local
             .flat_map(|other| &self.tenants.calls[&other.checkout].lines)
@@ -247,7 +250,7 @@ impl SimWorld {
         }
     }
 
-    fn judge_cap(&self, process: ProcessIndex, cap: &Cap) -> Result<&'static str, String> {
+    fn check_cap(&self, process: ProcessIndex, cap: &Cap) -> Result<&'static str, String> {
         let ledger = &self.raft.ledger;
         let known_version = Some(self.processes[process].grantor.synced_version());
         let units = |calls: &[&CallFacts]| -> u64 {

@@ -6,8 +6,8 @@ use leasehold_grantor::AutonomyRecord;
 use leasehold_ledger::command::Command;
 use leasehold_ledger::id::{AllocationId, CheckoutId, PoolId};
 use leasehold_ledger::{Allocation, HolderStep};
+use leasehold_machines::clock::MS;
 
-use crate::clock::MS;
 use crate::event::{MachineIndex, ProcessIndex};
 use crate::tenants::free_at_node;
 use crate::world::SimWorld;
@@ -116,6 +116,7 @@ impl SimWorld {
         self.event_counts.count("inherited units claimed");
         // Later, the call may be back with a new receipt for the same allocation.
         let has_just_moved = self
+            .leases
             .moved_at
             .get(&receipt.checkout)
             .is_some_and(|at| self.now < at + self.plan.min_lease_ms() * MS);

@@ -5,23 +5,22 @@
 //! |---|---|
 //! | `mod` | the plan, the operators, and the disk of each node's record |
 //! | `checks` | what must hold for unlimited units and for activations |
-//! | `tampering` | the mutations |
+//! | `mutations` | the mutations |
 
 mod checks;
-mod tampering;
+mod mutations;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use leasehold_grantor::AutonomyRecord;
 use leasehold_ledger::command::{AllocationAction, Command};
 use leasehold_ledger::id::{CheckoutId, NodeId};
-use leasehold_ledger::{HolderStep, HomeSetting, Placement, SetState, UNLIMITED_AUTONOMY_MS};
+use leasehold_ledger::{HolderStep, Placement, SetState};
+use leasehold_machines::EngineRequest;
+use leasehold_machines::clock::{MS, SECOND, TrueTime};
+use leasehold_machines::commands::{parse, place_command, unlimited_at};
 
-use crate::clock::{MS, SECOND, TrueTime};
-use crate::entitlements::parse;
-use crate::event::{
-    EngineEnvelope, EngineIndex, MachineIndex, ProcessIndex, RpcId, SimEngineRequest, SimEvent,
-};
+use crate::event::{EngineEnvelope, EngineIndex, MachineIndex, ProcessIndex, RpcId, SimEvent};
 use crate::fault::{FaultTarget, MembershipFault, SimFault};
 use crate::plan::{FaultProfile, PROFILE_PERIOD};
 use crate::world::SimWorld;
@@ -38,7 +37,7 @@ pub(crate) struct TwoSiteOracle {
     /// For each node: how often it has activated the backup set, and the episodes that have adopted that.
     activations: BTreeMap<NodeId, (usize, BTreeSet<u64>)>,
     /// The newest renewal of each checkout, and its sender.
-    renewals: BTreeMap<CheckoutId, (EngineIndex, SimEngineRequest)>,
+    renewals: BTreeMap<CheckoutId, (EngineIndex, EngineRequest)>,
     /// The node whose activation the ledger has adopted last, until the backup set is on standby.
     last_activator: Option<NodeId>,
 }
@@ -55,13 +54,15 @@ impl SimWorld {
         let mut homes = vec![("eastern", "east"), ("backup", "west")];
         homes.extend([("floating", "east"), ("floating", "west")].get(self.rng.index(3)));
         for (set, home) in homes {
-            bootstrap.push(self.placement(set, Some(home)));
+            bootstrap.push(place_command(&self.raft.ledger, set, unlimited_at(home)));
             if self.plan.profile != FaultProfile::SingleFault && self.rng.chance_per_mille(150) {
                 let at = self.rng.below(self.plan.heal_at);
-                self.plan.faults.push((at, SimFault::Place { set, home: None }));
+                self.plan
+                    .faults
+                    .push((at, SimFault::Place { set, placement: Placement::default() }));
                 self.plan.faults.push((
                     self.rng.between(at, self.plan.heal_at),
-                    SimFault::Place { set, home: Some(home) },
+                    SimFault::Place { set, placement: unlimited_at(home) },
                 ));
             }
         }
@@ -91,24 +92,6 @@ impl SimWorld {
                 at += self.rng.between(SECOND, 2 * lease);
             }
         }
-    }
-
-    /// Gives the set an unlimited autonomy at `home`, or takes its placement back.
-    pub(crate) fn place(&mut self, set: &str, home: Option<&str>) {
-        if self.raft.leader.is_some() {
-            self.event_counts.count("fault unlimited autonomy given or taken");
-            self.append(vec![self.placement(set, home)], None);
-        }
-    }
-
-    fn placement(&self, set: &str, home: Option<&str>) -> Command {
-        let set = parse(set);
-        let placement = Placement {
-            home: home.map(|home| HomeSetting::At(parse(home))),
-            autonomy_ms: home.map(|_| UNLIMITED_AUTONOMY_MS),
-            ..Placement::default()
-        };
-        Command::Place { after: self.raft.ledger.placement_number(&set), set, placement }
     }
 
     /// After the last fault, no removed node will run again.
@@ -212,9 +195,9 @@ impl SimWorld {
         }
     }
 
-    pub(crate) fn remember_renewal(&mut self, engine: EngineIndex, request: &SimEngineRequest) {
+    pub(crate) fn remember_renewal(&mut self, engine: EngineIndex, request: &EngineRequest) {
         if self.plan.has_unlimited_sets
-            && let SimEngineRequest::Renew { receipt, .. } = request
+            && let EngineRequest::Renew { receipt, .. } = request
             && let Ok(receipt) = self.receipt_keys.open(receipt)
         {
             self.two_sites.renewals.insert(receipt.checkout, (engine, request.clone()));
