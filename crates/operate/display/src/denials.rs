@@ -393,7 +393,7 @@ mod tests {
         ];
         let response = v1::ListDenialsResponse { denials, ..Default::default() };
         let causes = describe_past_causes(&response, |unix_ms| unix_ms.to_string());
-        assert!(causes.len() == 2 && causes[0].starts_with("2 calls, last at 3,"), "{causes:?}");
+        assert!(causes.len() == 2 && causes[0].contains(" occurred last at 3."), "{causes:?}");
         let start =
             "The cause \"all units are in use\" occurred last at 2. If that is still so: Check";
         assert!(causes[1].starts_with(start), "{causes:?}");

@@ -401,11 +401,22 @@ mod tests {
             let node = NodeId(3);
             let fence =
                 Command::Fence { node, epoch: ledger.view(node).newest_epoch, powered_off: false };
-            let trial = Trial::on(ledger, VoterHealth::default(), reports, &[fence]).unwrap();
+            let voters = VoterHealth((1..=3).map(|node| (NodeId(node), true)).collect());
+            let trial = Trial::on(ledger, voters, reports, &[fence]).unwrap();
             let v1::Preview { verdict, is_harmful, .. } = trial.preview(Vec::new());
             assert!(verdict.ends_with(end), "{verdict}");
             assert_eq!(is_harmful, end.contains("would"), "{verdict}");
         }
+    }
+
+    #[test]
+    fn without_a_majority_a_preview_says_that_it_has_checked_nothing() {
+        let ledger = three_sites();
+        let node = NodeId(3);
+        let fence =
+            Command::Fence { node, epoch: ledger.view(node).newest_epoch, powered_off: false };
+        let shown = preview(&ledger, [true, false, false], fence).unwrap();
+        assert!(shown.verdict.ends_with("Its effect was not checked."), "{}", shown.verdict);
     }
 
     #[test]

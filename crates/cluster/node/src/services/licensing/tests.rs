@@ -78,6 +78,9 @@ async fn a_renewal_or_check_in_with_usage_is_denied_and_the_checkout_goes_on() {
 
 #[test]
 fn work_that_is_not_counted_is_in_a_metric_and_each_feature_once_in_the_log() {
+    // `tracing` caches at a line's first use whether anyone listens, and asks again when a
+    // subscriber is made. So that use comes first here, and not later in another test's thread.
+    UncountedWorkLog::default().record(&[v1::UncountedWork::default()]);
     let mut log = tempfile::tempfile().unwrap();
     let writer: Arc<File> = Arc::new(log.try_clone().unwrap());
     let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(writer).finish();
