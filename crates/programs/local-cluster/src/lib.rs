@@ -15,6 +15,7 @@
 //! | [`cluster`], [`process`] | nodes as processes of this machine |
 //! | [`layout`], [`ports`] | a node's configuration file, and where it listens |
 //! | [`operator`] | an operator's requests to a node, and commands |
+//! | [`engines`] | the load: engines whose phone lines make calls |
 //! | [`use_log`], [`use_summary`] | what engines recorded, and whether too many units were in use |
 //! | [`denials`], [`loads`] | which callers were denied although a unit was free, at each load |
 //! | [`link`], [`wan`] | a network that can be cut, delayed or slowed |
@@ -26,6 +27,7 @@
 pub mod ca;
 pub mod cluster;
 pub mod denials;
+pub mod engines;
 pub mod files;
 pub mod layout;
 pub mod license_node;

@@ -40,6 +40,10 @@ impl Cluster {
 }
 
 /// What the vendor builds into its engines: the public half of [`vendor_key`].
-pub(crate) fn vendor_keys() -> VendorKeys {
+///
+/// # Panics
+/// Never: the key is valid.
+#[must_use]
+pub fn vendor_keys() -> VendorKeys {
     VendorKeys::parse(&[vendor_key().verifying_key().to_bytes()]).expect("a valid key")
 }

@@ -1,4 +1,4 @@
-//! The judge of service: callers may be denied while a unit is free only for as long as safety
+//! The checker of service: callers may be denied while a unit is free only for as long as safety
 //! requires after a fault. [`leasehold_local_cluster::denials`] defines such a *needless denial*.
 
 use std::collections::BTreeMap;
@@ -29,13 +29,13 @@ pub enum DenialBound {
 
 /// Collects the faults of a run, and checks the denials in its use log against their bounds.
 #[derive(Debug)]
-pub struct DenialJudge {
+pub struct DenialChecker {
     timings: Timings,
     usable: BTreeMap<String, u64>,
     excused_ms: Vec<Range<u64>>,
 }
 
-impl DenialJudge {
+impl DenialChecker {
     /// `usable` has the units that every caller may use at any time.
     #[must_use]
     pub fn new(timings: Timings, usable: &[(&str, u64)]) -> Self {

@@ -14,7 +14,7 @@
 //!
 //! [`chaos`] injects random faults into such a cluster. [`surroundings`] breaks the services that
 //! nodes depend on, and [`RecordedRelease`] checks compatibility with earlier releases. The
-//! [`witness`] compares the numbers that operators see with the use log.
+//! [`history_check`] compares the numbers that operators see with the use log.
 
 mod assertions;
 mod certified;
@@ -27,8 +27,8 @@ mod dashboard;
 mod denials;
 mod disk;
 mod engine_log;
-mod engines;
 mod enrolled;
+pub mod history_check;
 mod http;
 pub mod manual;
 mod namespaces;
@@ -44,22 +44,22 @@ mod slow_syncs;
 mod support_bundle;
 pub mod surroundings;
 mod wait;
-pub mod witness;
 
 pub use assertions::{
     assert_no_loss_or_over_issue, assert_none_lost, assert_not_over_issued,
     assert_not_over_issued_together,
 };
+pub use certified::vendor_keys;
 pub use cli::{CliOutput, run_admin, run_cli, run_engine_cli, run_engine_cli_as, run_offline_cli};
 pub use clients::request_units;
 pub use cluster::Cluster;
 pub use command::{assert_installed, compile_preload_library, run_command};
 pub use dashboard::Dashboard;
-pub use denials::{DenialBound, DenialJudge, RESUMPTION_MS};
+pub use denials::{DenialBound, DenialChecker, RESUMPTION_MS};
 pub use disk::LoopDisk;
-pub use engines::{CallPattern, CheckoutErrorLog, CheckoutWaits, EngineGroup};
 pub use enrolled::{SOLD_UNITS, enroll, start_enrolled};
 pub use http::{fetch_metric, http_get, parse_metric};
+pub use leasehold_local_cluster::engines::{CallPattern, EngineGroup, Redialing};
 pub use leasehold_local_cluster::layout::{NodeLayout, NodePorts};
 pub use leasehold_local_cluster::process::NodeProcess;
 pub use operator::vendor_key;

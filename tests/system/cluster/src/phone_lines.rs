@@ -9,7 +9,7 @@ use leasehold_local_cluster::loads::{DenialsByLoad, LOAD_PERCENTS};
 use leasehold_local_cluster::use_log::{FailedCall, UseLog};
 
 use crate::cluster::Cluster;
-use crate::engines::{CallPattern, EngineGroup, Redialing};
+use leasehold_local_cluster::engines::{CallPattern, EngineGroup, Redialing};
 
 /// What the cluster must be entitled to. With 100 units, a percent of load is one line.
 pub const LINE_UNITS: [(&str, u64); 3] =
@@ -22,36 +22,34 @@ pub const SHORT_CALL_MS: (u64, u64) = (5_000, 25_000);
 const CALLS: [&[(&str, u64)]; 3] =
     [&[(LINE_UNITS[0].0, 1)], &[(LINE_UNITS[1].0, 1)], &[(LINE_UNITS[2].0, 1)]];
 
-impl EngineGroup {
-    /// Adds all lines, spread evenly over the sites of the nodes 1 to 3.
-    pub fn add_phone_lines(&mut self, cluster: &mut Cluster) {
-        let nodes = [1, 2, 3];
-        let sites = nodes.map(|id| cluster.engine_config(&nodes, &format!("site-{id}")));
-        self.add_phone_lines_at(&sites, Redialing::FirstCaller);
-    }
+/// Adds all lines, spread evenly over the sites of the nodes 1 to 3.
+pub fn add(engines: &mut EngineGroup, cluster: &mut Cluster) {
+    let nodes = [1, 2, 3];
+    let sites = nodes.map(|id| cluster.engine_config(&nodes, &format!("site-{id}")));
+    add_at(engines, &sites, Redialing::FirstCaller);
+}
 
-    /// The same for engines that the network can cut off together, as `party`.
-    pub async fn add_phone_lines_as(&mut self, cluster: &mut Cluster, party: u64) {
-        let nodes = [1, 2, 3];
-        let mut sites = Vec::new();
-        for id in nodes {
-            sites.push(cluster.engine_config_for_party(party, &nodes, &format!("site-{id}")).await);
-        }
-        self.add_phone_lines_at(&sites, Redialing::FirstCaller);
+/// The same for engines that the network can cut off together, as `party`.
+pub async fn add_as(engines: &mut EngineGroup, cluster: &mut Cluster, party: u64) {
+    let nodes = [1, 2, 3];
+    let mut sites = Vec::new();
+    for id in nodes {
+        sites.push(cluster.engine_config_for_party(party, &nodes, &format!("site-{id}")).await);
     }
+    add_at(engines, &sites, Redialing::FirstCaller);
+}
 
-    /// `sites` has the configuration of an engine at each site.
-    pub(crate) fn add_phone_lines_at(&mut self, sites: &[ClientConfig], redialing: Redialing) {
-        for (index, config) in sites.iter().enumerate() {
-            for (features, lines) in CALLS.into_iter().zip(LOAD_PERCENTS) {
-                let at_site = (lines + index) / sites.len();
-                for (concurrent_calls, duration_range_ms) in
-                    [(at_site / 3, LONG_CALL_MS), (at_site - at_site / 3, SHORT_CALL_MS)]
-                {
-                    let calls =
-                        CallPattern { features, concurrent_calls, duration_range_ms, wait_ms: 0 };
-                    self.add_engine(config, calls, redialing);
-                }
+/// `sites` has the configuration of an engine at each site.
+pub(crate) fn add_at(engines: &mut EngineGroup, sites: &[ClientConfig], redialing: Redialing) {
+    for (index, config) in sites.iter().enumerate() {
+        for (features, lines) in CALLS.into_iter().zip(LOAD_PERCENTS) {
+            let at_site = (lines + index) / sites.len();
+            for (concurrent_calls, duration_range_ms) in
+                [(at_site / 3, LONG_CALL_MS), (at_site - at_site / 3, SHORT_CALL_MS)]
+            {
+                let calls =
+                    CallPattern { features, concurrent_calls, duration_range_ms, wait_ms: 0 };
+                engines.add_engine(config, calls, redialing);
             }
         }
     }

@@ -101,8 +101,8 @@ async fn execute(
             start(cluster, &down).await
         }
         ConsoleCommand::Status => {
-            let counts = engines.tally.counts();
-            let denied: u64 = counts.denied.values().sum();
+            let counts = engines.group.counts();
+            let denied = counts.all_denied();
             Ok(format!(
                 "{} of {} sites run; calls: {} running, {} ended, {denied} denied, {} lost",
                 SITES.len() - down.len(),

@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use leasehold_client::{CheckoutOptions, Client, ClientConfig, Guard};
+use leasehold_clock::Clock;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
@@ -24,7 +25,6 @@ use super::licenses::{HOME_SITE, LINE_FEATURES, PROBE_FEATURES};
 #[derive(Debug)]
 pub(super) struct DrawProbes {
     clients: Vec<Client>,
-    engines_clock: leasehold_clock::Clock,
     recorded: Arc<Mutex<Vec<Draw>>>,
     in_flight: JoinSet<()>,
 }
@@ -57,11 +57,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 impl DrawProbes {
     /// `configs` holds the configuration of an engine at each site.
     pub(super) fn new(engines: &Engines, configs: &[ClientConfig]) -> anyhow::Result<Self> {
-        let clients =
-            configs.iter().enumerate().map(|(site, config)| engines.idle_client(site, config));
+        let clients = configs.iter().map(|config| engines.group.connect(config));
         Ok(Self {
-            clients: clients.collect::<anyhow::Result<_>>()?,
-            engines_clock: engines.clock.clone(),
+            clients: clients.collect::<Result<_, _>>()?,
             recorded: Arc::default(),
             in_flight: JoinSet::new(),
         })
@@ -71,7 +69,7 @@ impl DrawProbes {
     pub(super) fn start_probe(&mut self, site: usize, at_a_kill: bool) {
         let client = self.clients[site].clone();
         let recorded = Arc::clone(&self.recorded);
-        let asked_ms = self.engines_clock.now();
+        let asked_ms = Clock::Steady.now();
         let started_at = Instant::now();
         self.in_flight.spawn(async move {
             let [feature_while_healthy, feature_after_kill] = PROBE_FEATURES;
@@ -124,8 +122,7 @@ pub(super) async fn check_out_all_units(
     entitled: &BTreeMap<String, u64>,
 ) -> anyhow::Result<BTreeMap<String, u64>> {
     let home_site_index = SITES.iter().position(|site| *site == HOME_SITE).unwrap_or(0);
-    // Each extra client needs its own number. `DrawProbes` has taken one for each site, from 0.
-    let client = engines.idle_client(configs.len(), &configs[home_site_index])?;
+    let client = engines.group.connect(&configs[home_site_index])?;
     let mut checkouts = Vec::new();
     let mut missing = BTreeMap::new();
     for (feature, units) in entitled {

@@ -31,7 +31,7 @@ mod two_sites;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
+use leasehold_local_cluster::engines::EngineGroup;
 
 pub use backup_activity::Relief;
 pub use billing_check::Metered;
@@ -40,8 +40,7 @@ use dashboard_proxy::DashboardProxy;
 pub use denials::NeedlessDenials;
 pub use draws::Draw;
 use draws::DrawProbes;
-use engines::CallLogging;
-pub use engines::{CallCounts, CallTally, Engines, GrantedCheckout};
+use engines::Engines;
 pub use licenses::{entitled, sets};
 pub use observer::MovedCalls;
 pub use screen::{Frame, Role, Screen, SiteRow};
@@ -167,7 +166,8 @@ async fn hand_over(
         cluster.vendor.order_units(&format!("spare units {number}"), &units)?;
     }
     cluster.command(0, &["cloud", "sync"]).await?;
-    let engines = start_engines(plan, cluster, CallLogging::CountsOnly)?;
+    let group = EngineGroup::trusting(cluster.vendor_keys()?).keeping_only_counts();
+    let engines = Engines::start(group, plan.engines, &bootstrap::named_engine_configs(cluster))?;
     screen.note(&guide::suggested_commands(plan, cluster, &dashboard.url))?;
     console::run(cluster, &engines, screen).await.map_err(Into::into)
 }
@@ -180,7 +180,9 @@ async fn run_scenario(
 ) -> anyhow::Result<Summary> {
     let started_at = Instant::now();
     let configs = bootstrap::bootstrap_cluster(plan, cluster, screen).await?;
-    let mut engines = start_engines(plan, cluster, CallLogging::EachCall)?;
+    let group = EngineGroup::trusting(cluster.vendor_keys()?);
+    let mut engines =
+        Engines::start(group, plan.engines, &bootstrap::named_engine_configs(cluster))?;
     // These probes time *draws*: checkouts for which a node must first get units from the leader.
     let mut draws = DrawProbes::new(&engines, &configs)?;
     let entitled = licenses::entitled_after_all_orders(plan.engines);
@@ -188,7 +190,7 @@ async fn run_scenario(
     timeline.begin().await;
     timeline.run_timeline(plan.traffic).await?;
     timeline.continue_while_frozen().await?;
-    engines.hang_up();
+    engines.group.hang_up();
     timeline.wait_until_settled().await?;
     let TimelineResults {
         outages,
@@ -198,14 +200,14 @@ async fn run_scenario(
         later_order_at_ms,
     } = timeline.into_results();
     draws.finish().await;
-    engines.finish().await;
+    engines.group.stop().await;
     // This copy is taken before the final check, which uses all units at the same time.
-    let call_intervals = engines.record.intervals();
-    let recorded_recognitions = engines.tally.counts().recognitions;
+    let call_intervals = engines.group.use_log().intervals();
+    let recorded_recognitions = engines.group.counts().ended;
     let not_free_again = draws::check_out_all_units(&engines, &configs, &entitled).await?;
     let billing_check = Metered::report_and_collect(recorded_recognitions, cluster).await?;
     let denied_needlessly = NeedlessDenials::count(
-        &engines.record.refused_callers(),
+        &engines.group.use_log().refused_callers(),
         &call_intervals,
         &licenses::floating_set_units(plan.engines),
         &outages,
@@ -215,9 +217,9 @@ async fn run_scenario(
         engines: plan.engines,
         round_trip: plan.round_trip,
         sites: SITES.len(),
-        counts: &engines.tally.counts(),
+        counts: &engines.group.counts(),
         call_intervals: &call_intervals,
-        all_intervals: &engines.record.intervals(),
+        all_intervals: &engines.group.use_log().intervals(),
         entitled: &licenses::entitled_with_backup(plan.engines),
         production_units: [&licenses::entitled(plan.engines), &entitled],
         later_order_at_ms,
@@ -230,14 +232,4 @@ async fn run_scenario(
         denied_needlessly,
         most_backup_units_in_use,
     }))
-}
-
-fn start_engines(
-    plan: &Plan,
-    cluster: &Cluster,
-    recording: CallLogging,
-) -> anyhow::Result<Engines> {
-    let seed = getrandom::u64().context("the system gives no random numbers")?;
-    let configs = bootstrap::named_engine_configs(cluster);
-    Engines::start_named(plan.engines, &configs, cluster.vendor_keys()?, seed, recording)
 }

@@ -12,6 +12,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use leasehold_clock::Clock;
 use leasehold_display::EventType::{
     self, SetActivated, SetDraining, SetStandingBy, SiteDown, SiteUp, UnitsThawed,
 };
@@ -19,6 +20,7 @@ use leasehold_wire::v1;
 use serde::Serialize;
 use tokio::time::MissedTickBehavior;
 
+use super::SITES;
 use super::backup_activity::Relief;
 use super::cluster::Cluster;
 use super::draws::{self, DrawProbes};
@@ -220,7 +222,7 @@ impl<'a> DemoTimeline<'a> {
         let restarted_ms = self.outages.first().map_or(0, |outage| outage.started_ms);
         let mut ticks = tokio::time::interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        while self.engines.clock.now() < restarted_ms.saturating_add(HANG_UP_AFTER_RESTART_MS) {
+        while Clock::Steady.now() < restarted_ms.saturating_add(HANG_UP_AFTER_RESTART_MS) {
             ticks.tick().await;
             if self.observe().await?.frozen_units() == Some(0) {
                 break;
@@ -237,14 +239,12 @@ impl<'a> DemoTimeline<'a> {
         )?;
         let started_ms = self.outages.iter().map(|outage| outage.started_ms).max().unwrap_or(0);
         let mut is_stood_down = false;
-        let hung_up_ms = self.engines.clock.now();
+        let hung_up_ms = Clock::Steady.now();
         let mut ticks = tokio::time::interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         // Frozen units count from the last restart, and those of the backup set from the last call.
         let since_ms = |is_backup_in_use| if is_backup_in_use { hung_up_ms } else { started_ms };
-        while self.engines.clock.now()
-            < since_ms(self.backup_activity.is_in_use()) + MAX_RECOVERY_MS
-        {
+        while Clock::Steady.now() < since_ms(self.backup_activity.is_in_use()) + MAX_RECOVERY_MS {
             ticks.tick().await;
             if self.observe().await?.frozen_units() != Some(0) {
                 continue;
@@ -300,7 +300,7 @@ impl<'a> DemoTimeline<'a> {
     /// Places another order at the vendor, and has the cluster fetch its new licenses.
     async fn place_later_order(&mut self) -> anyhow::Result<()> {
         let (feature, units) = LATER_ORDER;
-        self.later_order_at_ms = self.engines.clock.now();
+        self.later_order_at_ms = Clock::Steady.now();
         self.cluster.vendor.order_units("a later order", &later_order_argument())?;
         // Any node accepts this command.
         let node_index = 1;
@@ -313,8 +313,8 @@ impl<'a> DemoTimeline<'a> {
     /// Kills a node, and records the load at that moment for the summary.
     async fn kill(&mut self, index: usize, observation: &ClusterObservation) -> anyhow::Result<()> {
         let calls_running = self.engines.running();
-        let calls_at_its_site = self.engines.running_at(index);
-        let killed_ms = self.engines.clock.now();
+        let calls_at_its_site = self.engines.running_at(SITES[index]);
+        let killed_ms = Clock::Steady.now();
         self.cluster.kill(index)?;
         // Another node must draw units right after the kill, so that the summary can say how long
         // that takes.
@@ -345,12 +345,12 @@ impl<'a> DemoTimeline<'a> {
 
     fn restart_killed_node(&mut self) -> anyhow::Result<()> {
         let Some(outage) = self.outages.last_mut() else { return Ok(()) };
-        outage.started_ms = self.engines.clock.now();
+        outage.started_ms = Clock::Steady.now();
         let index = outage.site;
         let text = format!(
             "{} is started again; {} calls of its site run at other sites",
             outage.node,
-            self.engines.running_at(index)
+            self.engines.running_at(SITES[index])
         );
         self.cluster.start(index)?;
         self.print_message(&text)
@@ -369,7 +369,7 @@ impl<'a> DemoTimeline<'a> {
             let elsewhere = observation.in_use_elsewhere(outage.site);
             outage.most_in_use_elsewhere = outage.most_in_use_elsewhere.max(elsewhere);
         }
-        self.backup_activity.record(&observation, self.engines.clock.now());
+        self.backup_activity.record(&observation, Clock::Steady.now());
         let pools = observation.newest_status().into_iter().flat_map(|status| &status.pools);
         let in_use = pools.filter(|pool| pool.set == BACKUP_SET_NAME).map(|pool| pool.in_use).sum();
         self.most_backup_units_in_use = self.most_backup_units_in_use.max(in_use);
@@ -419,7 +419,7 @@ impl<'a> DemoTimeline<'a> {
     }
 
     fn update_screen(&mut self, observation: &ClusterObservation) -> anyhow::Result<()> {
-        let counts = self.engines.tally.counts();
+        let counts = self.engines.group.counts();
         let sites = (0..self.cluster.nodes().len())
             .map(|index| self.site_row(index, observation))
             .collect();
@@ -427,12 +427,12 @@ impl<'a> DemoTimeline<'a> {
             elapsed: self.started_at.elapsed(),
             running: self.engines.running(),
             ended: counts.ended,
-            denied: counts.denied.values().sum(),
+            denied: counts.all_denied(),
             lost: counts.lost,
             sites,
             entitled: &self.entitled,
             // `record` is the engines' own log of the units that they hold.
-            in_use: &self.engines.record.units_in_use(self.engines.clock.now()),
+            in_use: &self.engines.group.use_log().units_in_use(Clock::Steady.now()),
             denied_by_feature: &counts.denied_by_feature,
             status: observation.newest_status(),
         })?;
@@ -459,7 +459,7 @@ impl<'a> DemoTimeline<'a> {
             site: layout.site.clone(),
             node: layout.name.clone(),
             role,
-            calls: self.engines.running_at(index),
+            calls: self.engines.running_at(SITES[index]),
             checkouts: own_status.and_then(|node| node.checkouts),
             // "Lent" units are allocated to the node, whether or not they are in use.
             lent: cluster_view.map_or(0, |node| node.units_lent),

@@ -4,7 +4,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
+use leasehold_clock::Clock;
 use leasehold_display::set_state_label;
+use leasehold_local_cluster::engines::EngineGroup;
 use leasehold_local_cluster::vendor::{backup_set, production_set};
 use leasehold_wire::v1;
 use serde::Serialize;
@@ -90,8 +92,8 @@ async fn fail_over_and_back(
     let command = ["cluster", "two-sites", "--production", "east", "--disks-never-cloned"];
     cluster.command(EAST, &command).await?;
     screen.note(&format!("leasehold {}", command.join(" ")))?;
-    let mut engines =
-        Engines::start(plan.engines, &configs[..=EAST], cluster.vendor_keys()?, getrandom::u64()?)?;
+    let group = EngineGroup::trusting(cluster.vendor_keys()?);
+    let mut engines = Engines::start(group, plan.engines, &[vec![configs[EAST].clone()]])?;
     let is_armed =
         |spare: &v1::PoolStatus| spare.state() == v1::SetState::Standby && spare.reserve == 0;
 
@@ -100,9 +102,9 @@ async fn fail_over_and_back(
 
     screen.note("\neast-1 is killed (SIGKILL). West has no quorum, and no operator helps.")?;
     cluster.kill(EAST)?;
-    let killed_ms = engines.clock.now();
+    let killed_ms = Clock::Steady.now();
     let first_grant_ms = || {
-        let granted = engines.tally.counts().granted.into_iter();
+        let granted = engines.group.counts().granted.into_iter();
         granted.filter(|call| call.asked_ms > killed_ms).map(|call| call.granted_ms).min()
     };
     watch(cluster, &engines, screen, DOWNTIME, |_| first_grant_ms().is_some()).await?;
@@ -114,12 +116,12 @@ async fn fail_over_and_back(
     cluster.start(EAST)?;
     watch(cluster, &engines, screen, Duration::ZERO, is_armed).await?;
 
-    engines.hang_up();
-    engines.finish().await;
-    let counts = engines.tally.counts();
+    engines.group.hang_up();
+    engines.group.stop().await;
+    let counts = engines.group.counts();
     Ok(TwoSitesReport {
         calls_granted: counts.granted.len(),
-        calls_denied: counts.denied.values().sum(),
+        calls_denied: counts.all_denied(),
         calls_lost: counts.lost,
         failover_ms,
         is_good: counts.lost == 0,
@@ -143,12 +145,12 @@ async fn watch(
         tokio::time::sleep(LINE_INTERVAL).await;
         let mut status = cluster.status(WEST).await?;
         status.pools.retain(|pool| pool.set == BACKUP_SET_NAME);
-        let counts = engines.tally.counts();
+        let counts = engines.group.counts();
         screen.note(&format!(
             "{:>4} s  {:>4} calls run, {} denied, {} lost; backup set {}, {} units in use{}",
             started_at.elapsed().as_secs(),
             engines.running(),
-            counts.denied.values().sum::<u64>(),
+            counts.all_denied(),
             counts.lost,
             status.pools.first().map_or("unknown", |pool| set_state_label(pool.state())),
             status.pools.iter().map(|pool| pool.in_use).sum::<u64>(),

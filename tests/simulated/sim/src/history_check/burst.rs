@@ -30,7 +30,7 @@ impl HistoryChecker<'_> {
     pub(super) fn check_burst_bill(&mut self, scenario: &Scenario) -> Result<(), String> {
         for (start_ms, billed) in self.reports.burst_units.range(scenario.span_ms.clone()) {
             let sampled_ms = start_ms + 500..start_ms + 1_500;
-            let held = self.truth.use_in(&sampled_ms).peak.end().saturating_sub(PRODUCTION_UNITS);
+            let held = self.truth.all.peak(&sampled_ms).end().saturating_sub(PRODUCTION_UNITS);
             if *billed > held + PEAK_ERROR_UNITS {
                 return Err(format!(
                     "{billed} burst units for {held} at {start_ms}, in {scenario:?}"

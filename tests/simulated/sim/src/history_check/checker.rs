@@ -1,14 +1,17 @@
-//! Compares what the cluster reports with what the engines saw. A number must be right, or be marked
-//! as unknown. Marking is allowed only while a fault hides something from the nodes.
+//! Gives the checker of history each scenario, with the numbers that its faults may hide from the
+//! nodes. The lists of denials and holders are checked here, engine by engine.
 
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 
-use leasehold_history::{UseRecord, UsedUnits};
+use leasehold_history::UsedUnits;
+use leasehold_history_check::{
+    Count, Expected, Failure, Finding, Minute, overlaps, require, with_tolerance,
+};
 use leasehold_ledger::id::FeatureId;
 use leasehold_machines::commands::parse;
 use leasehold_messages::activity::{CallFailure, CallOutcome};
 
-use super::observations::{Observations, covers, overlaps};
+use super::observations::EngineObservations;
 use super::reports::ClusterReports;
 use super::scenarios::{
     BACKUP_UNITS, ENGINES, FEATURE, MINUTE_MS, PRODUCTION_UNITS, Scenario, ScenarioKind,
@@ -16,8 +19,6 @@ use super::scenarios::{
 use crate::event_counts::EventCounts;
 use crate::testbed::engine_address;
 
-/// A killed process takes the time since its last poll with it, and outages are in whole seconds.
-const OUTAGE_PRECISION_MS: u64 = 4_000;
 /// A node without a quorum serves until its lease ends after 10 s, even if it has no free unit. The
 /// time after that is an outage only from 5 s on, and the next caller comes within 2 s.
 const MAX_PAUSE_WITH_SERVICE_MS: u64 = 17_000;
@@ -27,13 +28,10 @@ const HOLDING_PRECISION_MS: u64 = 320;
 const STRANDED_GRANT_MS: u64 = 13_000;
 
 pub(super) struct HistoryChecker<'a> {
-    pub(super) truth: &'a Observations,
+    pub(super) truth: &'a EngineObservations,
     pub(super) reports: &'a ClusterReports,
     pub(super) counts: EventCounts,
 }
-
-/// `Err` describes a wrong number.
-type Finding = Result<(), String>;
 
 impl HistoryChecker<'_> {
     pub(super) fn check_scenario(&mut self, scenario: &Scenario) -> Finding {
@@ -42,30 +40,57 @@ impl HistoryChecker<'_> {
     }
 
     fn check_numbers(&mut self, scenario: &Scenario) -> Finding {
-        for minute in scenario.span_ms.start / MINUTE_MS..scenario.span_ms.end / MINUTE_MS {
-            let span_ms = minute * MINUTE_MS..(minute + 1) * MINUTE_MS;
-            self.check_minute(scenario, &span_ms)
-                .map_err(|finding| format!("{finding}, minute {minute}"))?;
+        let span_ms = &scenario.span_ms;
+        let starts_ms = (span_ms.start / MINUTE_MS..span_ms.end / MINUTE_MS).map(|n| n * MINUTE_MS);
+        let minutes = Vec::from_iter(starts_ms.map(|start_ms| self.minute(scenario, start_ms)));
+        self.truth.all.check_minutes(&minutes)?;
+        for minute in &minutes {
+            self.counts.count("minutes");
+            self.counts.add("minutes with exact use", minute.is_use_known.into());
+            self.check_holders(&minute.span_ms, minute.is_use_known)?;
         }
-        for failure in [CallFailure::Denied, CallFailure::LostLicense] {
-            let (count, is_exact) = self.check_count(&scenario.span_ms, failure)?;
-            let truth = self.truth.failures_in(&scenario.span_ms, |call| call.failure == failure);
-            let quality = if is_exact { "exact" } else { "marked" };
-            self.counts.add(&format!("{}, {quality}: reported", name(failure)), count);
-            self.counts.add(&format!("{}, {quality}: true", name(failure)), *truth.end());
-            if is_exact {
-                self.check_denials(&scenario.span_ms, failure)?;
+        for failure in Failure::ALL {
+            let name = failure.name();
+            let counts = minutes.iter().map(|minute| minute.counts[failure as usize]);
+            let exact_minutes = counts.clone().filter(|count| count.unknown_s == 0).count();
+            let quality = if exact_minutes == minutes.len() { "exact" } else { "marked" };
+            let truth = self.truth.all.failures_in(span_ms, failure);
+            self.counts.add(&format!("minutes with exact {name}"), exact_minutes as u64);
+            let reported = counts.map(|count| count.calls).sum();
+            self.counts.add(&format!("{name}, {quality}: reported"), reported);
+            self.counts.add(&format!("{name}, {quality}: true"), *truth.end());
+            if exact_minutes == minutes.len() {
+                self.check_denials(span_ms, failure)?;
             }
         }
-        self.check_outages(&scenario.span_ms)
+        self.check_outages(span_ms)
     }
 
-    fn check_minute(&mut self, scenario: &Scenario, span_ms: &Range<u64>) -> Finding {
-        let is_use_known = self.check_use(scenario, span_ms)?;
-        let (_, are_callers_exact) = self.check_count(span_ms, CallFailure::Denied)?;
-        let (_, are_losses_exact) = self.check_count(span_ms, CallFailure::LostLicense)?;
-        self.counts.count("minutes");
-        let must_be_known =
+    fn minute(&mut self, scenario: &Scenario, start_ms: u64) -> Minute {
+        let span_ms = start_ms..start_ms + MINUTE_MS;
+        let record = self.reports.minutes.get(&start_ms).cloned().unwrap_or_default();
+        let by_location = record.used.get(&parse::<FeatureId>(FEATURE));
+        let used = by_location.and_then(|used| used.get(&None)).copied().unwrap_or_default();
+        let mut total = UsedUnits::default();
+        record.used.values().filter_map(|used| used.get(&None)).for_each(|used| total.add(used));
+        let unrecorded_s = 60_u64.abs_diff(record.callers.recorded_s);
+        let counts = [
+            (total.unlicensed_callers, record.callers.denied_uncertain_s),
+            (total.lost_calls, record.callers.lost_uncertain_s),
+        ];
+        Minute {
+            peak: used.peak,
+            unit_seconds: used.unit_s,
+            is_use_known: record.coverage_s.get(&None) == Some(&60),
+            counts: counts
+                .map(|(calls, unsure_s)| Count { calls, unknown_s: unsure_s + unrecorded_s }),
+            expected: self.expected(scenario, &span_ms),
+            span_ms,
+        }
+    }
+
+    fn expected(&mut self, scenario: &Scenario, span_ms: &Range<u64>) -> Expected {
+        let is_observable =
             scenario.kind.is_fully_observable() || span_ms.end == scenario.span_ms.end;
         let is_a_call_hidden =
             self.truth.has_stranded_grant(&(span_ms.start - STRANDED_GRANT_MS..span_ms.end));
@@ -74,93 +99,32 @@ impl HistoryChecker<'_> {
         let crash_ms = scenario.disturbance_ms.start;
         let have_calls_expired = scenario.kind == ScenarioKind::EngineCrash
             && overlaps(span_ms, &(crash_ms..crash_ms + MINUTE_MS));
-        let may_hide_losses = is_a_call_hidden || have_calls_expired;
-        for (number, is_known, must_be_known) in [
-            ("use", is_use_known, must_be_known && !is_a_call_hidden),
-            (name(CallFailure::Denied), are_callers_exact, must_be_known),
-            (name(CallFailure::LostLicense), are_losses_exact, must_be_known && !may_hide_losses),
-        ] {
-            if must_be_known && !is_known {
-                return Err(format!("marked as unknown without a cause: {number}"));
-            }
-            self.counts.add(&format!("minutes with exact {number}"), is_known.into());
-        }
-        self.check_holders(span_ms, is_use_known)
-    }
-
-    /// Returns whether the cluster claims to know the use of the whole minute.
-    fn check_use(&self, scenario: &Scenario, span_ms: &Range<u64>) -> Result<bool, String> {
-        let record = self.history(span_ms);
-        let by_location = record.used.get(&parse::<FeatureId>(FEATURE));
-        let used = by_location.and_then(|used| used.get(&None)).copied().unwrap_or_default();
-        let truth = self.truth.use_in(span_ms);
-        let is_known = record.coverage_s.get(&None) == Some(&60);
         // Calls of an ended contract may finish beside those of its renewal.
         let ended_contract =
             if scenario.kind == ScenarioKind::Midnight { PRODUCTION_UNITS } else { 0 };
-        let in_force = units_in_force(scenario.kind) + ended_contract;
-        require(
-            "peak of the engines, against the units in force",
-            *truth.peak.start(),
-            &(0..=in_force),
-        )?;
-        require("peak, against the units in force", used.peak, &(0..=in_force))?;
-        let peak = with_tolerance(&truth.peak);
-        require("peak", used.peak, &if is_known { peak } else { 0..=*peak.end() })?;
-        if is_known {
-            // As for other numbers: 2 %, and at least one unit of the average.
-            let tolerance = (truth.unit_s.end() / 50).max(60);
-            require("unit seconds", used.unit_s, &widened(&truth.unit_s, tolerance))?;
+        let knows_use = is_observable && !is_a_call_hidden;
+        Expected {
+            units_in_force: units_in_force(scenario.kind) + ended_contract,
+            knows_use,
+            knows_counts: [is_observable, knows_use && !have_calls_expired],
         }
-        Ok(is_known)
     }
 
-    /// Returns the reported count, and whether the cluster calls it exact.
-    fn check_count(
-        &self,
-        span_ms: &Range<u64>,
-        failure: CallFailure,
-    ) -> Result<(u64, bool), String> {
-        let record = self.history(span_ms);
-        let mut total = UsedUnits::default();
-        record.used.values().filter_map(|used| used.get(&None)).for_each(|used| total.add(used));
-        let (count, uncertain_s) = match failure {
-            CallFailure::Denied => (total.unlicensed_callers, record.callers.denied_uncertain_s),
-            CallFailure::LostLicense => (total.lost_calls, record.callers.lost_uncertain_s),
-        };
-        let is_whole = record.callers.recorded_s * 1_000 == span_ms.end - span_ms.start;
-        let is_exact = is_whole && uncertain_s == 0;
-        let truth = self.truth.failures_in(span_ms, |call| call.failure == failure);
-        // In its unknown seconds, a marked count may miss each failure, and take each caller for one.
-        let span_s = (span_ms.end - span_ms.start) / 1_000;
-        let unknown_s = uncertain_s + span_s.saturating_sub(record.callers.recorded_s);
-        let failures = |second: &Range<u64>| {
-            *self.truth.failures_in(second, |call| call.failure == failure).end()
-        };
-        let missed = sum_of_busiest(span_ms, unknown_s, failures);
-        let served = sum_of_busiest(span_ms, unknown_s, |second| self.truth.served_in(second));
-        let bounds = truth.start().saturating_sub(missed)..=truth.end() + missed + served;
-        require(name(failure), count, &bounds)?;
-        Ok((count, is_exact))
-    }
-
-    fn check_denials(&self, span_ms: &Range<u64>, failure: CallFailure) -> Finding {
-        let outcome = match failure {
-            CallFailure::Denied => CallOutcome::WentWithout,
-            CallFailure::LostLicense => CallOutcome::LostLicense,
+    fn check_denials(&self, span_ms: &Range<u64>, failure: Failure) -> Finding {
+        let (call_failure, outcome) = match failure {
+            Failure::WentWithout => (CallFailure::Denied, CallOutcome::WentWithout),
+            Failure::LostLicense => (CallFailure::LostLicense, CallOutcome::LostLicense),
         };
         (0..ENGINES).try_for_each(|engine| {
-            let wanted = (failure, outcome, Some(engine_address(engine)));
+            let wanted = (call_failure, outcome, Some(engine_address(engine)));
             let rows = self.reports.denials.values().filter(|(listed_ms, call)| {
                 !call.is_abandoned
                     && span_ms.contains(listed_ms)
                     && (call.failure, call.outcome, call.address) == wanted
             });
-            let truth = self
-                .truth
-                .failures_in(span_ms, |call| (call.failure, call.engine) == (failure, engine));
+            let truth = self.truth.failures_of(engine, failure, span_ms);
             require(
-                &format!("listed {} at engine {engine}", name(failure)),
+                &format!("listed {} at engine {engine}", failure.name()),
                 rows.count() as u64,
                 &truth,
             )
@@ -192,28 +156,12 @@ impl HistoryChecker<'_> {
 
     /// Callers come all the time, so an outage shows as a pause between two answers of serving nodes.
     fn check_outages(&mut self, span_ms: &Range<u64>) -> Finding {
-        let outages = self.reports.outages_ms.iter().filter(|outage| overlaps(outage, span_ms));
-        for outage in outages.clone() {
-            self.counts.count("outages");
-            let inner = outage.start + OUTAGE_PRECISION_MS..outage.end - 1_000;
-            if !self.truth.pauses_ms().any(|pause| covers(&pause, &inner)) {
-                return Err(format!("outage {outage:?}: a node served in it"));
-            }
-        }
-        for pause in self.truth.pauses_ms().filter(|pause| overlaps(pause, span_ms)) {
-            let recorded = outages.clone().filter(|outage| overlaps(outage, &pause));
-            let recorded_ms: u64 = recorded.map(|outage| outage.end - outage.start).sum();
-            if pause.end - pause.start > recorded_ms + MAX_PAUSE_WITH_SERVICE_MS {
-                return Err(format!("outage {pause:?}: only {recorded_ms} ms are recorded"));
-            }
-        }
-        Ok(())
-    }
-
-    fn history(&self, span_ms: &Range<u64>) -> UseRecord {
-        let mut sum = UseRecord::default();
-        self.reports.minutes.range(span_ms.clone()).for_each(|(_, record)| sum.add(record));
-        sum
+        let is_near = |time_ms: &Range<u64>| overlaps(time_ms, span_ms);
+        let recorded = Vec::from_iter(self.reports.outages_ms.clone().into_iter().filter(is_near));
+        self.counts.add("outages", recorded.len() as u64);
+        let pauses = self.truth.all.served_at_ms.array_windows().map(|[from, until]| *from..*until);
+        let pauses = Vec::from_iter(pauses.filter(is_near));
+        self.truth.all.check_outages(&recorded, &pauses, MAX_PAUSE_WITH_SERVICE_MS)
     }
 }
 
@@ -228,39 +176,4 @@ fn units_in_force(kind: ScenarioKind) -> u64 {
             | ScenarioKind::EngineCrash
     );
     if is_backup_on_standby { PRODUCTION_UNITS } else { PRODUCTION_UNITS + BACKUP_UNITS }
-}
-
-/// The largest sum that `count` gives for so many seconds of a span.
-fn sum_of_busiest(span_ms: &Range<u64>, seconds: u64, count: impl Fn(&Range<u64>) -> u64) -> u64 {
-    if seconds == 0 {
-        return 0;
-    }
-    let starts_ms = span_ms.clone().step_by(1_000);
-    let mut counts: Vec<u64> =
-        starts_ms.map(|from_ms| count(&(from_ms..from_ms + 1_000))).collect();
-    counts.sort_unstable();
-    counts.iter().rev().zip(0..seconds).map(|(count, _)| count).sum()
-}
-
-/// Widens a range by 2 %, and by at least one unit.
-fn with_tolerance(units: &RangeInclusive<u64>) -> RangeInclusive<u64> {
-    widened(units, (units.end() / 50).max(1))
-}
-
-fn widened(range: &RangeInclusive<u64>, by: u64) -> RangeInclusive<u64> {
-    range.start().saturating_sub(by)..=range.end() + by
-}
-
-fn require(number: &str, reported: u64, expected: &RangeInclusive<u64>) -> Finding {
-    if expected.contains(&reported) {
-        return Ok(());
-    }
-    Err(format!("{number}: the cluster reports {reported}, expected {expected:?}"))
-}
-
-fn name(failure: CallFailure) -> &'static str {
-    match failure {
-        CallFailure::Denied => "callers who went without",
-        CallFailure::LostLicense => "lost calls",
-    }
 }

@@ -10,7 +10,7 @@
 //! | `world` | the loop, and the callers |
 //! | `observations` | what the engines saw |
 //! | `reports` | what the cluster says, from the real recorder |
-//! | `checker` | the comparison |
+//! | `checker` | what each scenario must show to [`leasehold_history_check`], and the lists of denials and holders |
 //! | `burst` | the same for the bill of a burst set |
 
 mod burst;

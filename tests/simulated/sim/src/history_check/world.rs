@@ -1,18 +1,19 @@
 //! The event loop of the history check: callers arrive at engines, scenarios disturb the cluster,
-//! and the engines write their [`Observations`].
+//! and the engines write their [`EngineObservations`].
 
 use std::collections::BTreeMap;
 
 use leasehold_client::state_machine::{CheckoutKey, RpcAnswers};
 use leasehold_history::POLL_INTERVAL_MS;
+use leasehold_history_check::{FailedCall, Failure};
 use leasehold_ledger::time::Timings;
 use leasehold_machines::clock::{LocalClock, NOON_TO_MIDNIGHT_MS, SECOND};
-use leasehold_messages::activity::{CallFailure, RETRY_WINDOW_MS};
+use leasehold_messages::activity::RETRY_WINDOW_MS;
 use leasehold_wire::v1::{self, checkout_answer};
 
 use super::CountingMutation;
 use super::checker::HistoryChecker;
-use super::observations::{FailedCall, LicenseUse, Observations};
+use super::observations::EngineObservations;
 use super::reports::{ClusterReports, MAX_POLL_DELAY_MS};
 use super::scenarios::{self, ENGINES, EXIT_AFTER_MS, FEATURE, SITES, Scenario, ScenarioKind};
 use crate::event::EngineIndex;
@@ -52,7 +53,7 @@ pub(super) struct HistoryWorld {
     engines: Vec<Option<HistoryEngine>>,
     is_rush: bool,
     has_burst_set: bool,
-    observations: Observations,
+    observations: EngineObservations,
     reports: ClusterReports,
 }
 
@@ -115,7 +116,7 @@ impl HistoryWorld {
             engines,
             is_rush: false,
             has_burst_set,
-            observations: Observations::default(),
+            observations: EngineObservations::default(),
             reports,
         }
     }
@@ -187,7 +188,7 @@ impl HistoryWorld {
     fn end_call(&mut self, engine: EngineIndex, key: CheckoutKey) {
         let Some(state) = &mut self.engines[engine] else { return };
         if let Some(CallStage::Licensed { license }) = state.calls.get(&key) {
-            self.observations.licenses[*license].ended_ms = self.cluster.now_ms;
+            self.observations.all.licenses[*license].used_ms.end = self.cluster.now_ms;
         }
         self.cluster.end_call(engine, key);
     }
@@ -222,7 +223,7 @@ impl HistoryWorld {
             matches!(answer, checkout_answer::Answer::Denied(denied) if denied.reason() == v1::Reason::Exhausted)
         });
         if is_granted || is_exhausted {
-            self.observations.served_at_ms.push(self.cluster.now_ms);
+            self.observations.all.served_at_ms.push(self.cluster.now_ms);
         }
         if is_granted && self.cluster.links.lost_requests.iter().any(|(from, _)| *from == engine) {
             self.observations.grants_during_cuts.push((engine, self.cluster.now_ms));
@@ -256,24 +257,18 @@ impl HistoryWorld {
                     let ends = HistoryTimer::CallEnds(engine, key);
                     self.cluster.set_timer(self.rng.between(1_000, MAX_CALL_MS), ends);
                 }
-                let licenses = &mut self.observations.licenses;
-                licenses.push(LicenseUse {
-                    engine,
-                    issued_ms,
-                    granted_ms: now_ms,
-                    ended_ms: u64::MAX,
-                    released_ms: u64::MAX,
-                });
-                return Some(CallStage::Licensed { license: licenses.len() - 1 });
+                let license =
+                    self.observations.add_license(engine, now_ms..u64::MAX, issued_ms..u64::MAX);
+                return Some(CallStage::Licensed { license });
             }
             (CallStage::Asking { since_ms }, _) => {
-                self.note_failure(engine, CallFailure::Denied, since_ms, now_ms);
+                self.note_failure(engine, Failure::WentWithout, since_ms, now_ms);
                 self.note_abandoned_grant(engine);
             }
             (CallStage::Licensed { license }, CallNews::LostLicense) => {
                 // An engine stops using a license 1 % before its end.
                 self.note_end(license, now_ms + Timings::default().checkout_ttl_ms / 100);
-                self.note_failure(engine, CallFailure::LostLicense, now_ms, now_ms);
+                self.note_failure(engine, Failure::LostLicense, now_ms, now_ms);
                 return Some(CallStage::Unlicensed);
             }
             (CallStage::Licensed { license }, _) => self.note_end(license, now_ms),
@@ -290,36 +285,27 @@ impl HistoryWorld {
             && engine >= NODES
             && now_ms <= lost_ms + SDK_TIMEOUTS.call_ms
         {
-            self.observations.licenses.push(LicenseUse {
-                engine,
-                issued_ms: now_ms - SDK_TIMEOUTS.call_ms,
-                granted_ms: now_ms,
-                ended_ms: now_ms,
-                released_ms: lost_ms + Timings::default().unfreeze_after_ms(),
-            });
+            let expired_ms = lost_ms + Timings::default().unfreeze_after_ms();
+            let held_ms = now_ms - SDK_TIMEOUTS.call_ms..expired_ms;
+            self.observations.add_license(engine, now_ms..now_ms, held_ms);
         }
     }
 
     fn note_end(&mut self, license: usize, released_ms: u64) {
-        let license = &mut self.observations.licenses[license];
-        license.ended_ms = license.ended_ms.min(self.cluster.now_ms);
-        license.released_ms = released_ms;
+        let license = &mut self.observations.all.licenses[license];
+        license.used_ms.end = license.used_ms.end.min(self.cluster.now_ms);
+        license.held_ms.end = released_ms;
     }
 
     /// Notes a failure that happened between two times.
-    fn note_failure(
-        &mut self,
-        engine: EngineIndex,
-        failure: CallFailure,
-        from_ms: u64,
-        until_ms: u64,
-    ) {
+    fn note_failure(&mut self, engine: EngineIndex, failure: Failure, from_ms: u64, until_ms: u64) {
         // What happens behind a partition, or while nodes are down, is learned when that ends.
         let hiding =
             self.disturbed_scenario().filter(|scenario| !scenario.kind.is_fully_observable());
         let learned_ms = hiding.map_or(0, |scenario| scenario.disturbance_ms.end).max(until_ms);
         let countable_ms = from_ms - MAX_POLL_DELAY_MS..learned_ms + VERDICT_DELAY_MS;
-        self.observations.failures.push(FailedCall { engine, failure, countable_ms });
+        self.observations.all.failures.push(FailedCall { failure, countable_ms });
+        self.observations.failed_engines.push(engine);
     }
 
     fn disturbed_scenario(&self) -> Option<&Scenario> {

@@ -129,8 +129,8 @@ async fn run_chaos(arguments: &Arguments) -> anyhow::Result<bool> {
             has_disks: is_root && !has_dependencies,
             has_backup_set: true,
             has_dependencies,
-            judges_numbers: true,
-            judges_denials: true,
+            checks_history: true,
+            checks_denials: true,
             fault_kinds: arguments.selected_faults(),
         };
         println!("seed {seed}, {network:?}, {} s, {engines} engines", max_duration.as_secs());

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! After each fault the cluster has to recover, and the checker verifies that no call lost its
-//! license and no unit was over-issued. The [`DenialJudge`] verifies that new callers were served.
+//! license and no unit was over-issued. The [`DenialChecker`] verifies that new callers were served.
 //! A violation is a panic, which leaves the cluster's directory with all logs on disk.
 //!
 //! Each fault has its own RNG. So the same seed gives the same faults in the same order, even if
@@ -40,13 +40,13 @@ use leasehold_local_cluster::rng::SeededRng;
 use crate::chaos::checker::UseChecker;
 use crate::chaos::load::ChaosLoad;
 use crate::cluster::Cluster;
-use crate::denials::{DenialBound, DenialJudge};
+use crate::denials::{DenialBound, DenialChecker};
 use crate::disk::LoopDisk;
+use crate::history_check::{HistoryCheck, Verdict};
 use crate::phone_lines::{LINE_COUNT, LINE_UNITS, denials_by_load};
 use crate::settings::{ClusterSettings, NetworkMode};
 use crate::surroundings::{ClusterDependencies, DependencyFault, FailoverLatency, NODES};
 use crate::wait::{sleep_checkout_ttl, sleep_for, wait_for_started_calls};
-use crate::witness::{Verdict, Witness};
 
 /// The configuration of a run.
 #[derive(Clone, Debug)]
@@ -66,11 +66,11 @@ pub struct ChaosPlan {
     /// Nodes have host names and [`ClusterDependencies`] that can break, and members don't change.
     /// This needs root, and mount and network namespaces. It excludes `has_disks`.
     pub has_dependencies: bool,
-    /// The [`Witness`] judges the run at its end, which takes about two more minutes.
-    pub judges_numbers: bool,
+    /// The [`HistoryCheck`] checks the run at its end, which takes about two more minutes.
+    pub checks_history: bool,
     /// A needless denial beyond the bound of its fault fails the run. This needs a quiet machine,
     /// because a starved node denies callers, too.
-    pub judges_denials: bool,
+    pub checks_denials: bool,
     /// The kinds of faults to inject. Empty means all kinds.
     pub fault_kinds: Vec<ChaosFault>,
 }
@@ -104,7 +104,7 @@ pub struct ChaosOutcome {
     pub max_checkout_wait: Duration,
     /// For how long engines used more units than the production sets have.
     pub backup_use_time: Duration,
-    /// The verdict of the witness on each cluster.
+    /// The verdict of the checker of history on each cluster.
     pub verdicts: Vec<Verdict>,
 }
 
@@ -151,8 +151,8 @@ struct ChaosRun {
     /// The id of the next node that joins.
     next_id: u64,
     checker: UseChecker,
-    denial_judge: DenialJudge,
-    witness: Witness,
+    denial_checker: DenialChecker,
+    history_check: HistoryCheck,
     /// How quickly new calls are served in a failover without a dependency fault.
     baseline: FailoverLatency,
     outcome: ChaosOutcome,
@@ -213,7 +213,7 @@ impl ChaosRun {
         let mut chaos = Self {
             seed_rng: SeededRng::new(plan.seed),
             rng: SeededRng::new(plan.seed),
-            witness: Witness::new(&cluster, load.use_log(), 0).with_lost_answers(),
+            history_check: HistoryCheck::new(&cluster, load.use_log(), 0).with_lost_answers(),
             load,
             cluster,
             disks,
@@ -221,7 +221,7 @@ impl ChaosRun {
             members,
             next_id: 4,
             checker: UseChecker::new(&backup::entitled_units(plan.has_backup_set)),
-            denial_judge: DenialJudge::new(settings.timings, &usable_units),
+            denial_checker: DenialChecker::new(settings.timings, &usable_units),
             baseline: FailoverLatency::default(),
             outcome: ChaosOutcome::default(),
             last_counters: BTreeMap::new(),
@@ -233,7 +233,7 @@ impl ChaosRun {
         wait_for_started_calls(chaos.load.use_log(), chaos.calls_after_start(), RECOVERY_TIMEOUT)
             .await;
         // All engines have connected at once.
-        chaos.denial_judge.note_fault_since(0, DenialBound::WhileItLasts);
+        chaos.denial_checker.note_fault_since(0, DenialBound::WhileItLasts);
         chaos.print_progress(&format!(
             "three nodes, {} engines, {LINE_COUNT} phone lines",
             chaos.plan.engines
@@ -241,8 +241,8 @@ impl ChaosRun {
         if chaos.plan.has_dependencies {
             let from_ms = Clock::Steady.now();
             chaos.measure_baseline().await;
-            chaos.witness.note_fault_since(from_ms);
-            chaos.denial_judge.note_fault_since(from_ms, DenialBound::UntilCheckoutsExpire);
+            chaos.history_check.note_fault_since(from_ms);
+            chaos.denial_checker.note_fault_since(from_ms, DenialBound::UntilCheckoutsExpire);
         }
         chaos
     }
@@ -256,17 +256,17 @@ impl ChaosRun {
         let fault_name = format!("fault {number}, {fault}");
         let bound = fault.denial_bound();
         // The longer excuses of the faults before and after this one must not cover it.
-        let is_judged_alone =
-            self.plan.judges_denials && bound != DenialBound::UntilCheckoutsExpire;
-        if is_judged_alone {
-            self.denial_judge.wait_out_excuses().await;
+        let is_checked_alone =
+            self.plan.checks_denials && bound != DenialBound::UntilCheckoutsExpire;
+        if is_checked_alone {
+            self.denial_checker.wait_out_excuses().await;
         }
         let from_ms = Clock::Steady.now();
         self.inject(fault).await;
-        self.denial_judge.note_fault_since(from_ms, bound);
+        self.denial_checker.note_fault_since(from_ms, bound);
         *self.outcome.faults.entry(fault).or_default() += 1;
         let recovery_time = self.wait_for_recovery(&fault_name).await;
-        self.witness.note_fault_since(from_ms);
+        self.history_check.note_fault_since(from_ms);
         self.print_progress(&format!(
             "{number:>3} {fault}: recovered after {:.1} s, {} calls run, {} in all",
             recovery_time.as_secs_f64(),
@@ -276,7 +276,7 @@ impl ChaosRun {
         self.count_metrics().await;
         self.count_events().await;
         self.check_safety(&format!("after {fault_name}"));
-        if is_judged_alone {
+        if is_checked_alone {
             sleep_checkout_ttl(&self.cluster.settings).await;
         }
         let denials = denials_by_load(self.load.use_log(), from_ms..);
@@ -286,10 +286,11 @@ impl ChaosRun {
 
     /// Panics if a caller was denied while a unit was free, and no fault excuses that.
     fn check_service(&self, when: &str) {
-        if self.plan.judges_denials {
+        if self.plan.checks_denials {
             // A failed run keeps this file.
-            self.load.engines().errors().write(&self.cluster.path("denials.txt"), 0);
-            self.denial_judge.check(self.load.use_log(), when);
+            std::fs::write(self.cluster.path("denials.txt"), self.load.engines().errors_since(0))
+                .unwrap();
+            self.denial_checker.check(self.load.use_log(), when);
         }
     }
 
@@ -326,11 +327,11 @@ impl ChaosRun {
         sleep_checkout_ttl(&self.cluster.settings).await;
         self.check_safety("a lifetime after the last fault");
         self.assert_returns_to_standby().await;
-        if self.plan.judges_numbers {
-            self.judge_numbers().await;
+        if self.plan.checks_history {
+            self.check_history().await;
         }
         self.check_service("at the end");
-        self.outcome.needless_denials = self.denial_judge.count(self.load.use_log());
+        self.outcome.needless_denials = self.denial_checker.count(self.load.use_log());
         self.outcome.denials_by_load = denials_by_load(self.load.use_log(), ..);
         self.print_progress("the engines stop, and a node draws all units once more");
         self.load.stop().await;

@@ -108,7 +108,7 @@ impl ChaosRun {
         let mut until_ms = Clock::Steady.now() + RECLAIM_MARGIN_MS;
         // Engines renew after a third of the TTL. A machine that starts its nodes too slowly for the
         // other two thirds is overloaded, which the guarantees exclude.
-        if !self.plan.judges_denials && until_ms > from_ms + ttl_ms * 2 / 3 {
+        if !self.plan.checks_denials && until_ms > from_ms + ttl_ms * 2 / 3 {
             until_ms += ttl_ms;
         }
         self.checker.note_outage(Outage { span_ms: from_ms..until_ms, engines: None });

@@ -13,8 +13,8 @@ use leasehold_wire::v1;
 
 use super::backup::entitled_units;
 use super::{ChaosFault, ChaosOutcome, ChaosRun};
+use crate::history_check::Verdict;
 use crate::http::{http_get, parse_metric};
-use crate::witness::Verdict;
 
 /// Metrics of nodes that count transitions, each with its name in the results.
 const COUNTERS: [(&str, &str); 5] = [

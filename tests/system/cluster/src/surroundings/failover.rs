@@ -20,8 +20,8 @@ use super::latency::{FailoverLatency, LatencyProbes};
 use super::observer::NodeObserver;
 use super::{ClusterDependencies, NODES, symptoms};
 use crate::cluster::Cluster;
-use crate::engines::EngineGroup;
 use crate::wait::{sleep_for, wait_until};
+use leasehold_local_cluster::engines::EngineGroup;
 
 /// The timings of one failover during a dependency fault.
 #[derive(Clone, Copy, Debug)]
@@ -176,7 +176,7 @@ struct FailureCountsBefore {
 
 impl FailureCountsBefore {
     fn capture(engines: &EngineGroup) -> Self {
-        Self { calls_lost: engines.use_log().calls_lost(), errors: engines.errors().all().len() }
+        Self { calls_lost: engines.use_log().calls_lost(), errors: engines.errors().len() }
     }
 
     /// Asserts that no call was lost since the capture. The message lists the new checkout errors,
@@ -188,7 +188,7 @@ impl FailureCountsBefore {
         latency: FailoverLatency,
     ) {
         let lost = engines.use_log().calls_lost() - self.calls_lost;
-        let errors = engines.errors().all().into_iter().skip(self.errors);
+        let errors = engines.errors().into_iter().skip(self.errors);
         let errors: BTreeSet<String> = errors.map(|(_, error)| error.to_string()).collect();
         assert!(
             lost == 0,

@@ -256,7 +256,7 @@ impl AttackFixture {
     /// The number of new calls since the last use of this function, and the 99th percentile of
     /// their waits.
     fn take_call_stats(&self) -> (usize, Duration) {
-        let waits = self.engines.waits().take_sorted();
+        let waits = self.engines.take_waits();
         (waits.len(), *waits.get(waits.len() * 99 / 100).expect("calls are made"))
     }
 }

@@ -12,7 +12,7 @@ use leasehold_client::{CheckoutError, Reason, Security};
 use leasehold_clock::Clock;
 use leasehold_cluster_tests::{
     CallPattern, Cluster, ClusterSettings, EngineGroup, NetworkMode, assert_no_loss_or_over_issue,
-    assert_none_lost, run_cli, sleep_for, wait_for_running_calls, wait_until,
+    assert_none_lost, run_cli, sleep_for, vendor_keys, wait_for_running_calls, wait_until,
 };
 use leasehold_local_cluster::vendor::production_set;
 use leasehold_types::entitlement::LicenseSet;
@@ -122,7 +122,7 @@ impl AutonomyFixture {
             Security::Tls(_) => {
                 config =
                     self.cluster.engine_config_for_party(ENGINES, &[self.home_node], &site).await;
-                EngineGroup::verifying_vendor()
+                EngineGroup::trusting(vendor_keys())
             }
         };
         let use_log = engines.use_log().clone();
@@ -138,7 +138,7 @@ impl AutonomyFixture {
 
         self.isolate_home_node();
         let calls_before = use_log.calls_started();
-        let errors_before = engines.errors().all().len();
+        let errors_before = engines.errors().len();
         wait_until("the others see that the node is isolated", TIMEOUT, async || {
             (self.home_node_status().await.lease() == v1::LeaseState::Alone).then_some(())
         })
@@ -154,7 +154,7 @@ impl AutonomyFixture {
         sleep_for(partition_time).await;
         assert!(use_log.calls_running(Clock::Steady.now()) >= calls, "running calls were lost");
         assert!(use_log.calls_started() > calls_before + 10, "no new calls have begun");
-        let new_errors = &engines.errors().all()[errors_before..];
+        let new_errors = &engines.errors()[errors_before..];
         assert!(new_errors.is_empty(), "the isolated node has denied checkouts: {new_errors:?}");
 
         self.cluster.heal();

@@ -9,7 +9,7 @@ use leasehold_client::CheckError;
 use leasehold_cluster_tests::{
     CallPattern, CliOutput, Cluster, ClusterSettings, EngineGroup, SOLD_UNITS, assert_none_lost,
     assert_not_over_issued_together, run_admin, run_cli, run_offline_cli, start_enrolled,
-    wait_for_running_calls, wait_until,
+    vendor_keys, wait_for_running_calls, wait_until,
 };
 
 use crate::recovery::{assert_billed_once, run_line};
@@ -28,7 +28,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 async fn a_backup_is_restored_on_new_machines_and_nothing_is_granted_or_billed_twice() {
     let settings = ClusterSettings { max_node_id: 6, ..ClusterSettings::quick() };
     let (mut cluster, license_node) = start_enrolled(settings, 3, &[]).await;
-    let old_engines = start_calls(EngineGroup::verifying_vendor(), &mut cluster, &[1, 2, 3]);
+    let old_engines = start_calls(EngineGroup::trusting(vendor_keys()), &mut cluster, &[1, 2, 3]);
     wait_for_running_calls(old_engines.use_log(), LARGE_CALLS.concurrent_calls, TIMEOUT).await;
     report_and_restart(&mut cluster, 3, 5).await;
     assert_billed_once(&mut cluster, 1, &license_node, 5).await;
@@ -42,7 +42,8 @@ async fn a_backup_is_restored_on_new_machines_and_nothing_is_granted_or_billed_t
     restore(&mut cluster, 4, &backup).await.assert_exit(0, "Start node 4");
     (4..=6).for_each(|node| cluster.start_node(node));
     // The backup has the certificate and the proof key.
-    let mut new_engines = start_calls(EngineGroup::verifying_vendor(), &mut cluster, &[4, 5, 6]);
+    let mut new_engines =
+        start_calls(EngineGroup::trusting(vendor_keys()), &mut cluster, &[4, 5, 6]);
     cluster.join(5, 4).await;
     cluster.join(6, 4).await;
     run_line(&mut cluster, 4, "status --details").await.assert_exit(0, "grant licenses again in");
@@ -161,7 +162,7 @@ async fn a_backup_from_before_a_rekey_needs_a_new_activation_code_and_both_sides
     cluster.leader(2).await;
 
     // The vendor rejects this cluster's reports, so the certificate can only be the backup's.
-    let client = EngineGroup::verifying_vendor().client(&cluster.engine_config(&[2], ""));
+    let client = EngineGroup::trusting(vendor_keys()).client(&cluster.engine_config(&[2], ""));
     // An invalid date gets its answer at once, although the restored node grants nothing yet.
     let answer = client.check_for_build("never").await;
     assert_matches!(answer, Err(CheckError::Denied(_)));

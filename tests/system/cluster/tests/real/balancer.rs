@@ -129,7 +129,7 @@ impl Scene {
         sleep_checkout_ttl(&ClusterSettings::standard()).await;
         self.engines.stop().await;
         assert_no_loss_or_over_issue(self.engines.use_log(), ENTITLED);
-        assert_eq!(self.engines.errors().all(), []);
+        assert_eq!(self.engines.errors(), []);
     }
 }
 

@@ -34,8 +34,8 @@ async fn a_cluster_survives_the_faults_of_a_fixed_seed() {
         has_disks: false,
         has_backup_set: false,
         has_dependencies: false,
-        judges_numbers: false,
-        judges_denials: false,
+        checks_history: false,
+        checks_denials: false,
         fault_kinds: fault_kinds.clone(),
     };
     let progress = ChaosProgress::default();

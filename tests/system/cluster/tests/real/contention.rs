@@ -170,7 +170,7 @@ async fn contend(cluster: &mut Cluster, nodes: &[u64], max_idle_ms: u64) {
     assert!(calls > 50, "only {calls} calls in {CONTENTION_MS} ms");
     let idle_ms = summary.longest_time_below("asr.tier4", UNITS, started_ms, end_ms);
     assert!(idle_ms <= max_idle_ms, "a unit was idle for {idle_ms} ms");
-    let denials = engines.errors().denials();
+    let denials = engines.denials();
     assert!(denials.len() > 50, "only {} denials", denials.len());
     for denial in denials {
         assert_eq!(denial.reason, Reason::Exhausted, "{denial}");

@@ -176,7 +176,7 @@ async fn a_leader_that_is_cut_off_with_a_minority_gives_way_to_the_majority() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_with_a_one_way_partition_is_replaced_and_such_a_follower_causes_no_election() {
+async fn after_a_one_way_partition_a_node_leads_that_reaches_the_others() {
     let settings = quick_mesh();
     let mut cluster = Cluster::start(settings, 3, &ENTITLED).await;
     let mut engines = EngineGroup::new();
@@ -185,14 +185,17 @@ async fn a_leader_with_a_one_way_partition_is_replaced_and_such_a_follower_cause
         engines.add(3, &config, LONG_CALLS);
     }
     wait_for_running_calls(engines.use_log(), 9, TIMEOUT).await;
-    // A follower with a one-way partition causes no election.
-    let (leader, follower, other) = leader_and_followers(&mut cluster).await;
-    let term = cluster.status(leader).await.term;
-    for (from, to) in [(leader, follower), (follower, leader)] {
+    // Between the leader and one follower: the third node takes over, in one step.
+    for leader_sends in [false, true] {
+        let (leader, follower, other) = leader_and_followers(&mut cluster).await;
+        let term = cluster.status(leader).await.term;
+        let (from, to) = if leader_sends { (follower, leader) } else { (leader, follower) };
         cluster.cut_one_way(from, to);
+        let is_leading = async || cluster.status(other).await.leader.filter(|id| *id == other);
+        wait_until("the third node leads", TIMEOUT, is_leading).await;
         sleep_checkout_ttl(&settings).await;
         let status = cluster.status(other).await;
-        assert_eq!((status.term, status.leader), (term, Some(leader)), "{from} to {to}");
+        assert_eq!((status.term, status.leader), (term + 1, Some(other)), "{from} to {to}");
         cluster.heal();
         cluster.wait_until_ready(follower).await;
     }

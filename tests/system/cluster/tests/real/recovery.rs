@@ -13,7 +13,7 @@ use leasehold_cluster_tests::surroundings::rerun_in_own_namespaces;
 use leasehold_cluster_tests::{
     CallPattern, CliOutput, Cluster, ClusterSettings, EngineGroup, NetworkMode, assert_none_lost,
     assert_not_over_issued, assert_not_over_issued_together, run_admin, run_cli, start_enrolled,
-    wait_for_running_calls, wait_for_started_calls, wait_until,
+    vendor_keys, wait_for_running_calls, wait_for_started_calls, wait_until,
 };
 use leasehold_ledger::time::Timings;
 use leasehold_local_cluster::license_node::LicenseNode;
@@ -128,7 +128,7 @@ async fn start_two_sites() -> Cluster {
 
 /// Starts ten long calls and some short ones, of engines that know only the nodes of their site.
 async fn start_calls(cluster: &mut Cluster, (site, nodes): (&str, [u64; 2])) -> EngineGroup {
-    let mut engines = EngineGroup::verifying_vendor();
+    let mut engines = EngineGroup::trusting(vendor_keys());
     for node in nodes {
         // Each node has calls, whichever node an engine would prefer.
         engines.add(1, &cluster.engine_config(&[node], site), LONG_CALLS);
@@ -251,7 +251,7 @@ async fn rebuild_under_load(settings: ClusterSettings, options: &str) -> Duratio
     let settings = ClusterSettings { network_mode, max_node_id: 3, ..settings };
     let mut cluster = Cluster::start(settings, 3, &ENTITLED).await;
     cluster.certify().await;
-    let mut engines = EngineGroup::verifying_vendor();
+    let mut engines = EngineGroup::trusting(vendor_keys());
     let use_log = engines.use_log().clone();
     for node in 1..=3 {
         let config = cluster.engine_config(&[1, 2, 3], &format!("site-{node}"));
@@ -304,7 +304,7 @@ async fn a_survivor_that_died_in_its_takeover_ends_when_it_returns_after_a_rebui
     let rebuild =
         format!("recover --lost 1 --rebuild --longest-checkout 8s --confirm {}", cluster.id());
     run_line(&mut cluster, 2, &rebuild).await.assert_exit(0, "The rebuild is done");
-    let mut engines = EngineGroup::verifying_vendor();
+    let mut engines = EngineGroup::trusting(vendor_keys());
     engines.add(8, &cluster.engine_config(&[2], "site-2"), LONG_CALLS);
     engines.add(1, &cluster.engine_config(&[1], "site-1"), LONG_CALLS);
     wait_for_running_calls(engines.use_log(), ALL_UNITS, TIMEOUT).await;

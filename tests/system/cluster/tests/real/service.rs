@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use leasehold_clock::Clock;
 use leasehold_cluster_tests::phone_lines::{
-    LINE_COUNT, LINE_UNITS, SHORT_CALL_MS, denials_by_load, denied_callers,
+    self, LINE_COUNT, LINE_UNITS, SHORT_CALL_MS, denials_by_load, denied_callers,
 };
 use leasehold_cluster_tests::{
     Cluster, ClusterSettings, EngineGroup, HANGING_SYNC, NetworkMode, RESUMPTION_MS,
@@ -182,7 +182,7 @@ async fn syncs_of_one_second_lose_no_call_that_moves() {
     cluster.preload_sync_delays();
     cluster.form(3, &LINE_UNITS).await;
     let mut engines = EngineGroup::new();
-    engines.add_phone_lines_as(&mut cluster, ENGINE_PARTY).await;
+    phone_lines::add_as(&mut engines, &mut cluster, ENGINE_PARTY).await;
     let mut scene = ServiceScene::wait_for_calls(cluster, engines).await;
     let follower = next_node(scene.cluster.leader(1).await);
     scene.delay_all_syncs(Duration::from_secs(1));
@@ -246,7 +246,7 @@ impl ServiceScene {
     }
 
     async fn warm_up(mut cluster: Cluster, mut engines: EngineGroup) -> Self {
-        engines.add_phone_lines(&mut cluster);
+        phone_lines::add(&mut engines, &mut cluster);
         Self::wait_for_calls(cluster, engines).await
     }
 
@@ -286,7 +286,8 @@ impl ServiceScene {
         let fault_ms = self.fault_from_ms..Clock::Steady.now();
         sleep_for(AFTERMATH).await;
         self.engines.stop().await;
-        self.engines.errors().write(&self.cluster.path("denials.txt"), fault_ms.start);
+        std::fs::write(self.cluster.path("denials.txt"), self.engines.errors_since(fault_ms.start))
+            .unwrap();
         let row = ServiceRow::new(fault, &fault_ms, self.engines.use_log());
         println!("{row}");
         assert_not_over_issued(self.engines.use_log(), &LINE_UNITS);

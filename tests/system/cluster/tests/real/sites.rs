@@ -270,7 +270,7 @@ async fn a_site_is_drained_stopped_and_resumed_without_a_denial() {
     engines.stop().await;
     assert_none_lost(&use_log);
     assert_no_loss_or_over_issue(&use_log, &[(FEATURE, 60)]);
-    let denied = engines.errors().denials();
+    let denied = engines.denials();
     assert!(denied.is_empty(), "denied although half of the units were free: {denied:?}");
 }
 

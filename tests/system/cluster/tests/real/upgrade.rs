@@ -13,11 +13,11 @@ use std::time::Duration;
 use leasehold_client::{Observer as _, Use};
 use leasehold_clock::Clock;
 use leasehold_cluster_tests::phone_lines::{
-    LINE_COUNT, LINE_UNITS, LONG_CALL_MS, SHORT_CALL_MS, denials_by_load,
+    self, LINE_COUNT, LINE_UNITS, LONG_CALL_MS, SHORT_CALL_MS, denials_by_load,
 };
 use leasehold_cluster_tests::{
-    CallPattern, Cluster, ClusterSettings, DenialBound, DenialJudge, EngineGroup, RecordedRelease,
-    assert_no_loss_or_over_issue, leasehold_program, released_programs, run_admin,
+    CallPattern, Cluster, ClusterSettings, DenialBound, DenialChecker, EngineGroup,
+    RecordedRelease, assert_no_loss_or_over_issue, leasehold_program, released_programs, run_admin,
     sleep_checkout_ttl, sleep_for, vendor_key, wait_for_running_calls, wait_for_started_calls,
     wait_until,
 };
@@ -146,14 +146,14 @@ fn entitled(units: u64) -> Vec<(&'static str, u64)> {
     LINE_UNITS.into_iter().chain([(FEATURE, units)]).collect()
 }
 
-/// Callers whose denials are judged, because an [`EngineProgram`] does not print its own.
+/// Callers whose denials are checked, because an [`EngineProgram`] does not print its own.
 struct JudgedCallers {
     /// Competes with the programs for their feature. It is engine 0 of their use log.
     engines: EngineGroup,
     phone_lines: EngineGroup,
     /// When the restarts at the present format level began.
     level_from_ms: u64,
-    judge: DenialJudge,
+    judge: DenialChecker,
     settings: ClusterSettings,
 }
 
@@ -168,9 +168,9 @@ impl JudgedCallers {
         let mut engines = EngineGroup::new();
         engines.add(1, &cluster.engine_config(&[1, 2, 3], ""), calls);
         let mut phone_lines = EngineGroup::new();
-        phone_lines.add_phone_lines(cluster);
+        phone_lines::add(&mut phone_lines, cluster);
         wait_for_running_calls(phone_lines.use_log(), LINE_COUNT, TIMEOUT).await;
-        let mut judge = DenialJudge::new(settings.timings, &entitled(units));
+        let mut judge = DenialChecker::new(settings.timings, &entitled(units));
         // All lines have begun at once, and have no new callers until their first calls end.
         judge.note_fault_since(0, DenialBound::WhileItLasts);
         sleep_for(Duration::from_millis(SHORT_CALL_MS.0)).await;
@@ -189,14 +189,15 @@ impl JudgedCallers {
         self.level_from_ms = Clock::Steady.now();
     }
 
-    /// Waits for the effects of the last restart, and judges all denials.
+    /// Waits for the effects of the last restart, and checks all denials.
     async fn finish(mut self, cluster: &Cluster) {
         sleep_checkout_ttl(&self.settings).await;
         let denials = denials_by_load(self.phone_lines.use_log(), self.level_from_ms..);
         println!("at the raised level: {denials}");
         for (name, group) in [("lines", &mut self.phone_lines), ("engines", &mut self.engines)] {
             // A failed test keeps this file.
-            group.errors().write(&cluster.path(&format!("denials-of-{name}.txt")), 0);
+            std::fs::write(cluster.path(&format!("denials-of-{name}.txt")), group.errors_since(0))
+                .unwrap();
             self.judge.check(group.use_log(), "after the upgrade");
             group.stop().await;
         }

@@ -9,7 +9,7 @@ use leasehold_client::{
 };
 use leasehold_cluster_tests::{
     Cluster, ClusterSettings, EngineGroup, SOLD_UNITS, assert_installed, enroll, leasehold_program,
-    vendor_key,
+    vendor_key, vendor_keys,
 };
 use leasehold_local_cluster::license_node::LicenseNode;
 use leasehold_local_cluster::link::{DuplexLink, FaultProxy};
@@ -130,7 +130,7 @@ async fn the_proof_passes_a_tcp_proxy_but_not_nginx_that_ends_tls() {
 
 /// A new engine with the vendor's key must verify this cluster, and get a license.
 pub(crate) async fn assert_passes(cluster: &Cluster, config: &ClientConfig) {
-    let client = EngineGroup::verifying_vendor().client(config);
+    let client = EngineGroup::trusting(vendor_keys()).client(config);
     let check = client.check().await.unwrap();
     assert!(check.is_vendor_verified && check.has_feature(SOLD_UNITS.0), "{check:?}");
     assert_eq!(check.cluster_id, cluster.id().to_string());
@@ -142,7 +142,7 @@ pub(crate) async fn assert_refused(config: &ClientConfig, cause: &str) {
     make_call(&EngineGroup::new().client(config)).await;
     let mut config = config.clone();
     config.deadlines.checkout_ms = REFUSAL_MS;
-    let client = EngineGroup::verifying_vendor().client(&config);
+    let client = EngineGroup::trusting(vendor_keys()).client(&config);
     let (checkout, check) = tokio::join!(client.checkout(CALL), client.check());
     let Err(CheckoutError::Unavailable { last, .. }) = checkout else { panic!("{checkout:?}") };
     println!("refused: {last}");

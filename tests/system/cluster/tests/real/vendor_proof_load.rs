@@ -9,7 +9,7 @@ use leasehold_clock::Clock;
 use leasehold_cluster_tests::{
     CallPattern, Cluster, ClusterSettings, EngineGroup, NetworkMode, SOLD_UNITS,
     assert_no_loss_or_over_issue, assert_none_lost, enroll, run_admin, sleep_checkout_ttl,
-    start_enrolled, wait_for_running_calls, wait_for_started_calls,
+    start_enrolled, vendor_keys, wait_for_running_calls, wait_for_started_calls,
 };
 
 use crate::vendor_proof::{assert_passes, install_certificate};
@@ -31,7 +31,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 async fn engines_that_reconnect_lose_no_call_through_new_keys_and_a_dead_leader() {
     let settings = ClusterSettings { network_mode: NetworkMode::Mesh, ..ClusterSettings::quick() };
     let (mut cluster, vendor) = start_enrolled(settings, 3, &[]).await;
-    let mut engines = EngineGroup::verifying_vendor();
+    let mut engines = EngineGroup::trusting(vendor_keys());
     for node in NODES {
         let config =
             cluster.engine_config_for_party(ENGINES, &NODES, &format!("site-{node}")).await;
@@ -60,7 +60,7 @@ async fn engines_that_reconnect_lose_no_call_through_new_keys_and_a_dead_leader(
 
     install_certificate(&mut cluster, &vendor).await;
     reconnect(&mut cluster, &engines).await;
-    assert_eq!(engines.errors().all(), []);
+    assert_eq!(engines.errors(), []);
 
     let leader = cluster.leader(1).await;
     cluster.kill_9(leader);

@@ -63,7 +63,7 @@ async fn a_wrong_clock_of_the_leader_ends_no_contract_and_is_reported() {
     .await;
     engines.stop().await;
     assert_no_loss_or_over_issue(&use_log, &ENTITLED);
-    assert!(engines.errors().all().is_empty(), "{:?}", engines.errors().all());
+    assert!(engines.errors().is_empty(), "{:?}", engines.errors());
 }
 
 /// A command prefix that shifts a process's wall clock with libfaketime. The file `offset_file` has

@@ -18,6 +18,8 @@ mod text;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use leasehold_display::reason_name;
+use leasehold_local_cluster::engines::{CallCounts, GrantedCheckout};
 use leasehold_local_cluster::use_summary::{self, FeatureUse, UseInterval};
 
 pub use outage::OutageSummary;
@@ -29,7 +31,6 @@ use super::backup_activity::Relief;
 use super::billing_check::Metered;
 use super::denials::NeedlessDenials;
 use super::draws::Draw;
-use super::engines::{CallCounts, GrantedCheckout};
 use super::observer::MovedCalls;
 use super::timeline::NodeOutage;
 
@@ -118,6 +119,9 @@ impl Summary {
             observed.outages.iter().map(|outage| outage.killed_ms).min().unwrap_or(u64::MAX);
         let features = check_feature_use(&observed, first_kill_ms);
         let DemoObservations { counts, draws, not_free_again, .. } = observed;
+        let denied = counts.denied.iter().map(|(reason, callers)| {
+            (reason.map_or_else(|| "no server answered".to_owned(), reason_name), *callers)
+        });
         let granted = &counts.granted;
         let took_us = sorted(granted.iter().map(|checkout| micros(checkout.took)));
         let warm_from_ms =
@@ -153,7 +157,7 @@ impl Summary {
             calls_granted: granted.len(),
             calls_lost: counts.lost,
             calls_that_outlived_a_lifetime: counts.outlived_a_lifetime,
-            denied: counts.denied.clone(),
+            denied: denied.collect(),
             denied_by_feature: counts.denied_by_feature.clone(),
             checkout_p50_us: percentile(&took_us, 50),
             checkout_p99_us: percentile(&took_us, 99),
@@ -200,7 +204,7 @@ mod tests {
 
     fn granted(site: usize, asked_ms: u64, granted_ms: u64) -> GrantedCheckout {
         let took = Duration::from_millis(granted_ms - asked_ms);
-        GrantedCheckout { site, asked_ms, granted_ms, took }
+        GrantedCheckout { site: crate::demo::SITES[site].to_owned(), asked_ms, granted_ms, took }
     }
 
     fn outage() -> NodeOutage {
@@ -281,7 +285,7 @@ mod tests {
     #[test]
     fn a_good_demo_ends_with_a_short_story_and_a_bad_one_with_its_measurements() {
         let story = |counts: &CallCounts| summary(counts, &[], &[]).story();
-        let denied = BTreeMap::from([("EXHAUSTED".to_owned(), 7)]);
+        let denied = BTreeMap::from([(Some(leasehold_wire::v1::Reason::Exhausted), 7)]);
         let good = story(&CallCounts { denied, ..good_counts() });
         for part in [
             "7 did not",

@@ -1,10 +1,11 @@
 //! How the kill of one node affected the demo's engines.
 
+use leasehold_local_cluster::engines::GrantedCheckout;
 use serde::Serialize;
 
 use super::sorted;
+use crate::demo::SITES;
 use crate::demo::draws::Draw;
-use crate::demo::engines::GrantedCheckout;
 use crate::demo::timeline::NodeOutage;
 
 /// The effect of killing a node.
@@ -38,12 +39,12 @@ impl OutageSummary {
         let grants_elsewhere = sorted(
             granted
                 .iter()
-                .filter(|checkout| checkout.site != site)
+                .filter(|checkout| checkout.site != SITES[site])
                 .map(|checkout| checkout.granted_ms),
         );
         let grants_to_own_engines = granted
             .iter()
-            .filter(|checkout| checkout.site == site && checkout.asked_ms > killed_ms);
+            .filter(|checkout| checkout.site == SITES[site] && checkout.asked_ms > killed_ms);
         let draws_during_outage = draws
             .iter()
             .filter(|draw| draw.at_a_kill && (killed_ms..=started_ms).contains(&draw.asked_ms));

@@ -52,7 +52,7 @@ async fn a_node_saves_its_own_backup_and_the_cluster_forms_again_around_the_rest
     assert_eq!(after.cluster, cluster);
     assert!(after.nodes.iter().all(|node| !before.nodes.contains(node)), "{before:?} {after:?}");
     deployment.wait_until_ready(0).await;
-    let checkout = format!("checkout --profile production {}", ENTITLED.0);
+    let checkout = format!("checkout --profile production --wait-ms 5000 {}", ENTITLED.0);
     deployment.run(&checkout).await.assert_exit(0, "");
 }
 

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use leasehold_client::ClientConfig;
 use leasehold_cluster_tests::{
-    CallPattern, EngineGroup, assert_none_lost, assert_not_over_issued,
+    CallPattern, EngineGroup, Redialing, assert_none_lost, assert_not_over_issued,
     assert_not_over_issued_together, http_get, leasehold_program, memory_mib, vendor_key,
-    wait_for_started_calls, wait_until,
+    vendor_keys, wait_for_started_calls, wait_until,
 };
 use leasehold_local_cluster::license_node::LicenseNode;
 use leasehold_local_cluster::vendor::{backup_set, production_set};
@@ -61,11 +61,11 @@ async fn the_features_work_together_and_no_process_grows() {
     config.endpoints[0].address = address.to_string();
 
     let [mut menu, mut dialer, mut others] = ["menu", "dialer", ""]
-        .map(|tenant| EngineGroup::verifying_vendor().with_tenant(tenant).with_usage());
+        .map(|tenant| EngineGroup::trusting(vendor_keys()).with_tenant(tenant).with_usage());
     menu.add(ENGINES, &config, LONG_CALLS);
     menu.add(ENGINES, &config, SHORT_CALLS);
-    dialer.add_without_redialing(&config, SCARCE_CALLS);
-    others.add_without_redialing(&config, SCARCE_CALLS);
+    dialer.add_engine(&config, SCARCE_CALLS, Redialing::Never);
+    others.add_engine(&config, SCARCE_CALLS, Redialing::Never);
     let pids =
         [deployment.process(0).id(), deployment.process(1).id(), vendor.process().unwrap().id()];
     let began = Instant::now();
@@ -76,7 +76,7 @@ async fn the_features_work_together_and_no_process_grows() {
         println!(
             "soak: after {} s, {sample:?}, {} denied",
             began.elapsed().as_secs(),
-            menu.errors().all().len()
+            menu.errors().len()
         );
         samples.push(sample);
     }
@@ -89,7 +89,7 @@ async fn the_features_work_together_and_no_process_grows() {
     assert_not_over_issued_together(&[dialer.use_log(), others.use_log()], &[SCARCE]);
     assert_billed(&deployment, &vendor, menu.use_log().calls_started()).await;
     assert_level(&samples);
-    assert_eq!(menu.errors().all(), []);
+    assert_eq!(menu.errors(), []);
 }
 
 async fn form_and_enroll(deployment: &mut Deployment) -> LicenseNode {

@@ -8,7 +8,10 @@ use std::time::Duration;
 
 use leasehold_clock::Clock;
 use leasehold_cluster_tests::surroundings::rerun_in_own_namespaces;
-use leasehold_cluster_tests::{run_admin, sleep_for};
+use leasehold_cluster_tests::{
+    CallPattern, Cluster, ClusterSettings, EngineGroup, assert_no_loss_or_over_issue, run_admin,
+    sleep_for, wait_for_started_calls,
+};
 
 use self::faults::Fault;
 use self::scene::{History, Layout, Scene};
@@ -111,4 +114,44 @@ async fn a_busy_hour_shows_the_vendor_no_unused_activation() {
     }
     scene.assert_only_used_activations_count().await;
     scene.judge("a busy hour", start_ms).await;
+}
+
+/// Each line calls again as soon as its call has ended, so it needs the very unit that it has just given back.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes four minutes: make slow T=full-use"]
+async fn ten_patch_days_without_a_backup_set_deny_nobody() {
+    const UNITS: (&str, u64) = ("asr.tier1", 30);
+    let mut cluster = Cluster::start(ClusterSettings::standard(), 3, &[UNITS]).await;
+    let lines = CallPattern {
+        features: &[(UNITS.0, 1)],
+        concurrent_calls: 10,
+        duration_range_ms: (200, 1_200),
+        wait_ms: 0,
+    };
+    let mut engines = EngineGroup::new();
+    engines.add(3, &cluster.engine_config(&[1, 2, 3], ""), lines);
+    wait_for_started_calls(engines.use_log(), 300, FAULT_TIME).await;
+    let start_ms = Clock::Steady.now();
+    for node in [1, 2, 3].repeat(10) {
+        let gate = ["failover", "what-if", "--node", &node.to_string(), "--wait", "1m"];
+        run_admin(&mut cluster, 1, &gate).await;
+        cluster.stop(node).await;
+        cluster.start_node(node);
+        cluster.wait_until_ready(node).await;
+        wait_for_started_calls(
+            engines.use_log(),
+            engines.use_log().calls_started() + 200,
+            FAULT_TIME,
+        )
+        .await;
+    }
+    engines.stop().await;
+    let denied = engines.errors_since(start_ms);
+    println!(
+        "ROW ten patch days: {} served, {} denied",
+        engines.counts().ended,
+        denied.lines().count()
+    );
+    assert_no_loss_or_over_issue(engines.use_log(), &[UNITS]);
+    assert_eq!(denied, "");
 }

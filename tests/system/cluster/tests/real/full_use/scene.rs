@@ -6,9 +6,9 @@ use leasehold_client::ClientConfig;
 use leasehold_clock::Clock;
 use leasehold_cluster_tests::phone_lines::LONG_CALL_MS;
 use leasehold_cluster_tests::{
-    CallPattern, Cluster, ClusterSettings, EngineGroup, NetworkMode, assert_not_over_issued,
-    enroll, fetch_metric, leasehold_program, run_admin, run_command, sleep_for, vendor_key,
-    wait_for_running_calls, wait_until,
+    CallPattern, Cluster, ClusterSettings, EngineGroup, NetworkMode, Redialing,
+    assert_not_over_issued, enroll, fetch_metric, leasehold_program, run_admin, run_command,
+    sleep_for, vendor_key, wait_for_running_calls, wait_until,
 };
 use leasehold_local_cluster::license_node::LicenseNode;
 use leasehold_local_cluster::ports::free_address;
@@ -189,7 +189,11 @@ impl Scene {
     pub(super) fn start_markers(&mut self) {
         for config in &self.configs {
             for features in MARKER_CALLS {
-                self.markers.add_without_redialing(config, CallPattern { features, ..SHORT_CALLS });
+                self.markers.add_engine(
+                    config,
+                    CallPattern { features, ..SHORT_CALLS },
+                    Redialing::Never,
+                );
             }
         }
     }
@@ -207,7 +211,7 @@ impl Scene {
         }
         wait_for_running_calls(self.engines.use_log(), lines, TIMEOUT).await;
         sleep_for(WARM_UP).await;
-        drop(self.engines.waits().take_sorted());
+        drop(self.engines.take_waits());
         Clock::Steady.now()
     }
 
@@ -249,9 +253,9 @@ impl Scene {
         self.markers.stop().await;
         self.engines.stop().await;
         let use_log = self.engines.use_log();
-        let mut denied = self.engines.errors().all();
+        let mut denied = self.engines.errors();
         denied.retain(|(at_ms, _)| *at_ms >= fault_ms);
-        let waits = self.engines.waits().take_sorted();
+        let waits = self.engines.take_waits();
         let longest = waits.last().copied().unwrap_or_default();
         let lost = use_log.calls_lost();
         println!(

@@ -71,7 +71,7 @@ impl Harm {
             }
             Self::ExpiredFleet => {
                 issue_certificate(cluster, "engine", Duration::from_secs(15));
-                *fleet = Fleet::start(cluster, "").await;
+                std::mem::replace(fleet, Fleet::start(cluster, "").await).engines.stop().await;
             }
             Self::EndedContract => {
                 let set = production_set("production", None, [(FEATURE, UNITS)]).unwrap();

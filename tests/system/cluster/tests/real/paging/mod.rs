@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use background::Background;
 use fleet::Fleet;
 use harm::Harm;
+use leasehold_clock::Clock;
 use leasehold_cluster_tests::surroundings::rerun_in_own_namespaces;
 use leasehold_cluster_tests::{run_command, sleep_for, wait_until};
 use on_call::OnCall;
@@ -65,10 +66,12 @@ async fn expect_page(harm: Harm, background: Background) {
     assert_eq!((fleet.denied(), on_call.pages()), (0, Vec::new()), "before the harm");
 
     harm.inflict(&mut on_call, &mut fleet).await;
-    let began = wait_until("a caller is harmed", TIMEOUT, async || fleet.first_denied_at()).await;
-    let time_left = PAGE_WITHIN.saturating_sub(began.elapsed());
+    let began_ms =
+        wait_until("a caller is harmed", TIMEOUT, async || fleet.first_denied_ms()).await;
+    let harmed_for = || Duration::from_millis(Clock::Steady.now() - began_ms);
+    let time_left = PAGE_WITHIN.saturating_sub(harmed_for());
     let page = wait_until("a page", time_left, async || on_call.pages().into_iter().next()).await;
-    println!("| {harm:?} | {background:?} | {:.0?} | {page} |", began.elapsed());
+    println!("| {harm:?} | {background:?} | {:.0?} | {page} |", harmed_for());
 
     let paged_at = Instant::now();
     while paged_at.elapsed() < HARM_LASTS {

@@ -14,7 +14,7 @@ use crate::prometheus::NODES;
 async fn small_mistakes_a_batch_queue_and_the_night_are_no_page() {
     let mut on_call = OnCall::start(Background::None.sites()).await;
     let cluster = &mut on_call.cluster;
-    let fleet = Fleet::start(cluster, "").await;
+    let mut fleet = Fleet::start(cluster, "").await;
     run_engine_cli(cluster, 1, &["checkout", "asr.teir1"]).await.assert_exit(1, "NOT_ENTITLED");
     run_engine_cli(cluster, 2, &["checkout", FEATURE, "--wait-ms", "5000"])
         .await
@@ -28,7 +28,7 @@ async fn small_mistakes_a_batch_queue_and_the_night_are_no_page() {
     })
     .await;
     assert_eq!(fleet.denied(), 0);
-    drop(fleet);
+    fleet.engines.stop().await;
 
     wait_in_a_batch_queue(cluster).await;
     let night = format!(

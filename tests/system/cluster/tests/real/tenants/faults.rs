@@ -124,7 +124,7 @@ async fn run(settings: ClusterSettings, fault: SiteFault) {
         assert!(peak(dialer, TTS, &span) <= TTS_CAP + excess, "above the cap in {span:?}");
         assert!(peak(dialer, ASR, &span) <= ASR_CAP + excess, "above the cap in {span:?}");
     }
-    let mut errors = dialer.errors().all().into_iter();
+    let mut errors = dialer.errors().into_iter();
     assert!(errors.any(|(_, error)| denying_rule(&error) == Some(PolicyRule::CapReached)));
 }
 
@@ -265,7 +265,7 @@ impl TwoTenants {
             peak(&self.dialer, TTS, span),
             peak(&self.dialer, ASR, span),
         );
-        let errors = self.menu.errors().all();
+        let errors = self.menu.errors();
         if let Some((at_ms, error)) = errors.iter().rfind(|(at_ms, _)| span.contains(at_ms)) {
             println!("  its last refusal, after {} ms: {error}", at_ms - span.start);
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use leasehold_client::ClientConfig;
 use leasehold_clock::Clock;
 use leasehold_cluster_tests::{
-    CallPattern, EngineGroup, assert_not_over_issued, wait_for_running_calls, wait_until,
+    CallPattern, EngineGroup, Redialing, assert_not_over_issued, wait_for_running_calls, wait_until,
 };
 use leasehold_ledger::time::Timings;
 
@@ -64,7 +64,11 @@ impl Load {
         self.markers = EngineGroup::new();
         for config in &self.configs {
             for features in MARKER_CALLS {
-                self.markers.add_without_redialing(config, CallPattern { features, ..SHORT_CALLS });
+                self.markers.add_engine(
+                    config,
+                    CallPattern { features, ..SHORT_CALLS },
+                    Redialing::Never,
+                );
             }
         }
     }
@@ -76,7 +80,7 @@ impl Load {
         let settled_ms = Clock::Steady.now() + self.timings.unfreeze_after_ms();
         for (site, engines) in &self.sites {
             let gap_ms = wait_until("callers are served without a refusal", TIMEOUT, async || {
-                let errors = engines.errors().all();
+                let errors = engines.errors();
                 let refusal = errors.last().filter(|(at_ms, _)| *at_ms >= fault_ms);
                 let refused_ms = refusal.map_or(fault_ms, |(at_ms, _)| *at_ms);
                 let after_ms = refused_ms - fault_ms;
@@ -89,9 +93,8 @@ impl Load {
             })
             .await;
             let gap_s = Duration::from_millis(gap_ms).as_secs_f64();
-            let wait = engines.waits().take_sorted().pop().unwrap_or_default();
-            let denied =
-                engines.errors().all().iter().filter(|(at_ms, _)| *at_ms >= fault_ms).count();
+            let wait = engines.take_waits().pop().unwrap_or_default();
+            let denied = engines.errors().iter().filter(|(at_ms, _)| *at_ms >= fault_ms).count();
             println!(
                 "{step}: {site} is served after {gap_s:.1}s, with {denied} denials; the slowest grant took {wait:.1?}"
             );

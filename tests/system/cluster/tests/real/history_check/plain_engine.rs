@@ -13,7 +13,7 @@ use leasehold_wire::v1::licensing_client::LicensingClient;
 use leasehold_wire::v1::{self, checkin_answer, checkout_answer, renew_answer};
 use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
 
-use super::scene::TIMEOUT;
+use super::scenario::TIMEOUT;
 
 pub(super) const VERSION: &str = "plain";
 /// The deadline that the API recommends.

@@ -1,6 +1,6 @@
-//! The judge accepts true numbers, and objects to each kind of wrong one.
+//! The checker accepts true numbers, and objects to each kind of wrong one.
 
-use leasehold_cluster_tests::witness::{EngineHolding, Fault, Truth, Verdict, judge};
+use leasehold_cluster_tests::history_check::{EngineHolding, Fault, Truth, Verdict, answers};
 use leasehold_local_cluster::use_log::FailedCall;
 use leasehold_local_cluster::use_summary::UseInterval;
 use serde_json::json;
@@ -31,20 +31,20 @@ fn truth() -> Truth {
 fn the_history_must_be_true_and_may_be_vague_only_near_a_fault() {
     for (minute, changes, objection) in [
         (1, json!({"peak": 91}), None),
-        (1, json!({"peak": 92}), Some("engines held 90")),
-        (1, json!({"peak": 88}), Some("engines held 90")),
-        (1, json!({"peak": 180}), Some("above the 100 units in force")),
-        (1, json!({"unit_seconds": 5_600}), Some("engines held 5400")),
+        (1, json!({"peak": 92}), Some("expected 89..=91")),
+        (1, json!({"peak": 88}), Some("expected 89..=91")),
+        (1, json!({"peak": 180}), Some("against the units in force")),
+        (1, json!({"unit_seconds": 5_600}), Some("unit seconds")),
         (0, json!({"known_s": 40, "peak": 50, "unit_seconds": 2_000}), None),
-        (0, json!({"known_s": 40, "peak": 95}), Some("engines held 90")),
-        (1, json!({"known_s": 59}), Some("calm minute")),
-        (0, json!({"went_without": 0}), Some("is 0, but engines noted 3..=3")),
+        (0, json!({"known_s": 40, "peak": 95}), Some("expected 0..=91")),
+        (1, json!({"known_s": 59}), Some("marked as unknown")),
+        (0, json!({"went_without": 0}), Some("reports 0, expected 3..=3")),
         (0, json!({"went_without": 0, "went_without_exact": false}), None),
-        (1, json!({"went_without_exact": false}), Some("calm minute")),
-        (1, json!({"went_without": 1}), Some("3 min: went_without is 5")),
-        (2, json!({"went_without": 0}), Some("3 min: went_without is 3")),
-        (2, json!({"lost_calls": 1}), Some("lost_calls is 1")),
-        (2, json!({"feature": "another"}), Some("calm minute")),
+        (1, json!({"went_without_exact": false}), Some("marked as unknown")),
+        (1, json!({"went_without": 1}), Some("in 3 min: the cluster reports 5")),
+        (2, json!({"went_without": 0}), Some("in 3 min: the cluster reports 3")),
+        (2, json!({"lost_calls": 1}), Some("lost calls in 1 min")),
+        (2, json!({"feature": "another"}), Some("marked as unknown")),
     ] {
         let mut rows = [(0, 3), (60, 0), (120, 1)].map(|(from_s, went_without)| {
             json!({
@@ -56,7 +56,7 @@ fn the_history_must_be_true_and_may_be_vague_only_near_a_fault() {
             rows[minute][field] = value.clone();
         }
         let mut verdict = Verdict::default();
-        judge::history(&truth(), &json!({"rows": rows}), &(0..180_000), &mut verdict);
+        answers::history(&truth(), &json!({"rows": rows}), &(0..180_000), &mut verdict);
         assert_objection(&verdict.objections, objection);
     }
 }
@@ -68,25 +68,26 @@ fn the_list_of_denials_may_begin_late_but_an_exact_one_has_no_gap() {
         (&["01:55"], true, None),
         (&["00:15", "01:55"], false, None),
         (&["00:15", "01:55"], true, Some("exact total")),
-        (&["01:55", "01:55"], false, Some("since the last fault is 2")),
-        (&[], false, Some("since the last fault is 0")),
+        (&["01:55", "01:55"], false, Some("since the last fault: the cluster reports 2")),
+        (&[], false, Some("since the last fault: the cluster reports 0")),
     ] {
         let row = |time| json!({"at": format!("2027-01-15T08:{time}Z"), "caller": "went_without"});
         let answer = json!({
             "denials": times.iter().map(row).collect::<Vec<_>>(),
             "totals": {"went_without": times.len(), "went_without_exact": is_exact},
         });
-        assert_objection(&judge::denials(&truth(), "cpa", &answer, 180_000), objection);
+        assert_objection(&answers::denials(&truth(), "cpa", &answer, 180_000), objection);
     }
 }
 
 #[test]
 fn an_outage_must_be_listed_at_its_true_length() {
-    for (duration_s, objection) in [(20, None), (10, Some("not among")), (40, Some("service"))] {
+    for (duration_s, objection) in [(20, None), (10, Some("are recorded")), (40, Some("no fault"))]
+    {
         let answer = json!({"outages": [
             {"from": "2027-01-15T08:00:10Z", "from_unix_s": START_S + 10, "duration_s": duration_s},
         ]});
-        assert_objection(&judge::outages(&truth(), &answer, &answer), objection);
+        assert_objection(&answers::outages(&truth(), &answer, &answer), objection);
     }
 }
 
@@ -106,7 +107,7 @@ fn each_engine_must_be_a_holder_of_its_own() {
                 "sdk_version": "1", "address": "127.0.0.1",
             })
         });
-        let objections = judge::holders(&holdings, &json!({"holders": rows}), &(30_000..30_100));
+        let objections = answers::holders(&holdings, &json!({"holders": rows}), &(30_000..30_100));
         assert_objection(&objections, objection);
     }
 }

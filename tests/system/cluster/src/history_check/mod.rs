@@ -1,15 +1,15 @@
-//! An independent witness: a test oracle for the numbers that operators see.
+//! Checks the numbers that operators see of real processes, with [`leasehold_history_check`].
 //!
 //! ```text
-//!  engines ──▶ UseLog ──▶ Truth ──▶ judge ◀── JSON of history, denials, who and outage list
+//!  engines ──▶ UseLog ──▶ Truth ──▶ answers ◀── JSON of history, denials, who and outage list
 //!  the test ── faults ──────┘         └──▶ Verdict
 //! ```
 //!
 //! The truth comes only from the engines and from the test's own actions. The nodes may mark a
 //! number as not exact, but only near a fault. All other time is *calm*, and a run must have a calm
-//! minute. This file collects both sides, and [`judge`] has the rules.
+//! minute.
 
-pub mod judge;
+pub mod answers;
 mod truth;
 mod verdict;
 
@@ -18,23 +18,24 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use leasehold_clock::Clock;
+use leasehold_history_check::MINUTE_MS;
 use leasehold_local_cluster::use_log::UseLog;
 use leasehold_local_cluster::use_summary::UseInterval;
 use leasehold_types::entitlement::Date;
 use serde_json::Value;
 
-use self::truth::{DECISION_MS, MINUTE_MS};
+use self::truth::{CLOCK_ERROR_MS, DECISION_MS};
 use crate::cli::run_cli;
 use crate::cluster::Cluster;
 use crate::wait::{sleep_for, wait_until};
 
-pub use judge::EngineHolding;
+pub use answers::EngineHolding;
 pub use truth::{Fault, Truth};
 pub use verdict::{CountTally, Verdict};
 
 /// Watches one cluster. All times are on the engines' steady clock.
 #[derive(Debug)]
-pub struct Witness {
+pub struct HistoryCheck {
     use_log: Arc<UseLog>,
     started_ms: u64,
     /// After a fault, old leases and checkouts end within this time, and callers are decided.
@@ -52,7 +53,7 @@ const HOLDERS_TIMEOUT: Duration = Duration::from_secs(4);
 const RECORDING_LAG_MS: u64 = 4_000;
 const RECORDING_TIMEOUT: Duration = Duration::from_secs(30);
 
-impl Witness {
+impl HistoryCheck {
     /// Starts to watch a cluster that has just formed. The nodes' wall clocks are `clock_shift_ms`
     /// ahead of this machine's.
     #[must_use]
@@ -78,7 +79,7 @@ impl Witness {
         Self { settling_ms: self.settling_ms.max(SETTLING_AFTER_LOSSES_MS), ..self }
     }
 
-    /// Notes that a license set is in force during `span_ms`. Only such features are judged.
+    /// Notes that a license set is in force during `span_ms`. Only such features are checked.
     pub fn note_units_in_force(&mut self, features: &[(&str, u64)], span_ms: Range<u64>) {
         let lines = features.iter().map(|(name, units)| ((*name).to_owned(), *units)).collect();
         let Range { start: from_ms, end: until_ms } = span_ms;
@@ -109,11 +110,11 @@ impl Witness {
     /// Waits until the next calm minute of the history has begun.
     pub async fn wait_for_calm_minute(&self) {
         let calm_ms = self.truth.calm_from_ms().max(Clock::Steady.now());
-        sleep_until(self.truth.next_minute_ms(calm_ms) + 2 * judge::CLOCK_ERROR_MS).await;
+        sleep_until(self.truth.next_minute_ms(calm_ms) + 2 * CLOCK_ERROR_MS).await;
     }
 
     /// Compares `who` at node `via` with what the engines hold. No call may begin or end meanwhile.
-    pub async fn judge_holders(
+    pub async fn check_holders(
         &mut self,
         cluster: &mut Cluster,
         via: u64,
@@ -124,7 +125,7 @@ impl Witness {
             let is_last_look = started_at.elapsed() > HOLDERS_TIMEOUT;
             let asked_ms = Clock::Steady.now();
             let Some(who) = self.ask(cluster, via, "who --by engine").await else { return };
-            let objections = judge::holders(holdings, &who, &(asked_ms..Clock::Steady.now()));
+            let objections = answers::holders(holdings, &who, &(asked_ms..Clock::Steady.now()));
             if objections.is_empty() || is_last_look {
                 self.verdict.objections.extend(objections);
                 return;
@@ -132,11 +133,11 @@ impl Witness {
         }
     }
 
-    /// Waits for the end of this minute, and judges what node `via` says about the time until then.
+    /// Waits for the end of this minute, and checks what node `via` says about the time until then.
     ///
     /// # Panics
     /// If the node has no history of that minute soon.
-    pub async fn judge(&mut self, cluster: &mut Cluster, via: u64) -> Verdict {
+    pub async fn check(&mut self, cluster: &mut Cluster, via: u64) -> Verdict {
         let until_ms = self.truth.next_minute_ms(Clock::Steady.now());
         let [from_unix_ms, until_unix_ms] =
             [self.started_ms, until_ms].map(|at_ms| at_ms + self.truth.unix_offset_ms);
@@ -160,18 +161,18 @@ impl Witness {
         self.truth.lost_calls = self.use_log.lost_calls();
         // The directory stays if the test fails.
         let evidence = format!("{history:#}\n{outages:#}\n{denials:?}\n{:?}\n", self.truth);
-        std::fs::write(cluster.path("witness.txt"), evidence).expect("a temporary directory");
+        std::fs::write(cluster.path("history-check.txt"), evidence).expect("a temporary directory");
 
         let mut verdict = std::mem::take(&mut self.verdict);
-        judge::history(&self.truth, &history, &(self.started_ms..until_ms), &mut verdict);
-        verdict.objections.extend(judge::outages(&self.truth, &history, &outages));
+        answers::history(&self.truth, &history, &(self.started_ms..until_ms), &mut verdict);
+        verdict.objections.extend(answers::outages(&self.truth, &history, &outages));
         for (feature, answer) in &denials {
-            verdict.objections.extend(judge::denials(&self.truth, feature, answer, until_ms));
+            verdict.objections.extend(answers::denials(&self.truth, feature, answer, until_ms));
         }
         verdict
     }
 
-    /// A command that fails is one more objection, so that the other commands are still judged.
+    /// A command that fails is one more objection, so that the other commands are still checked.
     async fn ask(&mut self, cluster: &mut Cluster, via: u64, command: &str) -> Option<Value> {
         let answer = run_for_json(cluster, via, command).await;
         answer.map_err(|objection| self.verdict.objections.push(objection)).ok()

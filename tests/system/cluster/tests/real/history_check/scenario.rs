@@ -1,5 +1,5 @@
-//! The fixture of the witness's tests: three sites with one node each, and at each site one engine
-//! with the SDK and one without. The nodes' clocks start at 23:58 UTC, so that each scene meets the
+//! The fixture of these tests: three sites with one node each, and at each site one engine
+//! with the SDK and one without. The nodes' clocks start at 23:58 UTC, so that each scenario meets the
 //! minutes of the history in the same way in every run.
 
 use std::ops::Range;
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use leasehold_client::Client;
 use leasehold_clock::Clock;
-use leasehold_cluster_tests::witness::{EngineHolding, Verdict, Witness};
+use leasehold_cluster_tests::history_check::{EngineHolding, HistoryCheck, Verdict};
 use leasehold_cluster_tests::{
     Cluster, ClusterSettings, NetworkMode, run_admin, sleep_for, wait_until,
 };
@@ -36,7 +36,7 @@ pub(super) const RUSH: [(&str, u64); 5] =
 const CHECKOUT_DEADLINE_MS: u64 = 15_000;
 pub(super) const SITES: [u64; 3] = [1, 2, 3];
 pub(super) const TIMEOUT: Duration = Duration::from_secs(90);
-/// Three times the quick timings, because all scenes run side by side.
+/// Three times the quick timings, because all scenarios run side by side.
 pub(super) const TIMINGS: Timings = Timings {
     lease_ms: 9_600,
     heartbeat_ms: 900,
@@ -46,9 +46,9 @@ pub(super) const TIMINGS: Timings = Timings {
     election_max_ms: 1_800,
 };
 
-pub(super) struct Scene {
+pub(super) struct Scenario {
     pub(super) cluster: Cluster,
-    pub(super) witness: Witness,
+    pub(super) history_check: HistoryCheck,
     pub(super) use_log: Arc<UseLog>,
     /// An engine's index is its number in the use log.
     pub(super) engines: Vec<Engine>,
@@ -62,13 +62,13 @@ pub(super) enum Engine {
     Plain(Arc<PlainEngine>),
 }
 
-impl Scene {
-    /// A scene with one production set and running calls, at the start of a calm minute.
+impl Scenario {
+    /// A scenario with one production set and running calls, at the start of a calm minute.
     pub(super) async fn start() -> Self {
-        let mut scene = Self::form(today(), vec![production("production")], &SITES).await;
-        scene.start_long_calls().await;
-        scene.open().await;
-        scene
+        let mut scenario = Self::form(today(), vec![production("production")], &SITES).await;
+        scenario.start_long_calls().await;
+        scenario.open().await;
+        scenario
     }
 
     /// Forms the cluster at the end of `day`. Engines know `node_ids`, which may include later nodes.
@@ -91,8 +91,8 @@ impl Scene {
         cluster.form_with_sets(3, sets).await;
 
         let use_log = Arc::new(UseLog::default());
-        let mut witness = Witness::new(&cluster, &use_log, shift_s * 1_000);
-        witness.note_units_in_force(&ENTITLED, 0..u64::MAX);
+        let mut history_check = HistoryCheck::new(&cluster, &use_log, shift_s * 1_000);
+        history_check.note_units_in_force(&ENTITLED, 0..u64::MAX);
         let mut engines = Vec::new();
         for site in SITES {
             let name = format!("site-{site}");
@@ -107,10 +107,10 @@ impl Scene {
             engines.push(Engine::Plain(Arc::new(plain)));
         }
         let long_calls = JoinSet::new();
-        Self { cluster, witness, use_log, engines, long_calls, long_calls_began_ms: 0..0 }
+        Self { cluster, history_check, use_log, engines, long_calls, long_calls_began_ms: 0..0 }
     }
 
-    /// Starts calls that last until the scene ends, one after the other.
+    /// Starts calls that last until the scenario ends, one after the other.
     pub(super) async fn start_long_calls(&mut self) {
         let from_ms = Clock::Steady.now();
         let callers = || self.use_log.calls_started() + self.use_log.refused_callers().len();
@@ -128,8 +128,8 @@ impl Scene {
 
     /// Waits for the first calm minute. No call has moved yet, so their ages are known.
     pub(super) async fn open(&mut self) {
-        self.witness.wait_for_calm_minute().await;
-        self.judge_holders().await;
+        self.history_check.wait_for_calm_minute().await;
+        self.check_holders().await;
         self.long_calls_began_ms.end = u64::MAX;
     }
 
@@ -167,7 +167,7 @@ impl Scene {
         run_admin(&mut self.cluster, 1, &arguments).await;
     }
 
-    pub(super) async fn judge_holders(&mut self) {
+    pub(super) async fn check_holders(&mut self) {
         let holdings = self.engines.iter().enumerate().map(|(number, engine)| EngineHolding {
             sdk_version: match engine {
                 Engine::Sdk(_) => env!("CARGO_PKG_VERSION").to_owned(),
@@ -178,19 +178,19 @@ impl Scene {
         });
         let holdings: Vec<_> = holdings.filter(|holding| holding.units > 0).collect();
         let via = self.cluster.started_nodes()[0];
-        self.witness.judge_holders(&mut self.cluster, via, &holdings).await;
+        self.history_check.check_holders(&mut self.cluster, via, &holdings).await;
     }
 
-    /// Adds a calm minute with a rush, and fails the test if any number of the scene is wrong.
+    /// Adds a calm minute with a rush, and fails the test if any number of the scenario is wrong.
     pub(super) async fn close(&mut self) -> Verdict {
-        self.witness.wait_for_calm_minute().await;
-        self.judge_holders().await;
+        self.history_check.wait_for_calm_minute().await;
+        self.check_holders().await;
         self.rush().await;
         let via = self.cluster.started_nodes()[2];
-        let verdict = self.witness.judge(&mut self.cluster, via).await;
+        let verdict = self.history_check.check(&mut self.cluster, via).await;
         println!("{verdict}");
         verdict.assert_no_objection();
-        assert!(verdict.went_without.witnessed > 0, "no caller went without");
+        assert!(verdict.went_without.observed > 0, "no caller went without");
         verdict
     }
 }
@@ -229,7 +229,7 @@ pub(super) fn today() -> Date {
     Date::from_unix_ms(Clock::Steady.wall_ms()).unwrap()
 }
 
-/// Scenes that run side by side are 3 s apart, so that they don't all need the processor at once.
+/// Scenarios that run side by side are 3 s apart, so that they don't all need the processor at once.
 fn seconds_to_midnight() -> i64 {
     let slot: i64 =
         std::env::var("NEXTEST_TEST_GLOBAL_SLOT").map_or(0, |slot| slot.parse().unwrap());
