@@ -22,6 +22,8 @@ pub enum Harm {
     /// For each feature, how many of the units in use could not be granted again. With 0, none would be free.
     UnitsLacking(Vec<(String, u64)>),
     TooFewConnections,
+    /// Callers of these features wait for frozen units, and a restart begins that wait again.
+    LongerFreeze(Vec<String>),
 }
 
 impl fmt::Display for Harm {
@@ -45,6 +47,13 @@ impl fmt::Display for Harm {
                 let lacking = units.iter().filter(|(_, units)| *units > 0);
                 let lacking = lacking.map(|(feature, units)| format!("{units} of {feature}"));
                 write!(f, "callers would lack {}", format_list(lacking))
+            }
+            Self::LongerFreeze(features) => {
+                let features = format_list(features);
+                write!(
+                    f,
+                    "callers of {features} wait for frozen units, and a restart can begin that wait again"
+                )
             }
             Self::TooFewConnections => {
                 write!(f, "the other nodes have too few free connections for its engines")
@@ -91,9 +100,11 @@ fn harm_of_planned_stop(response: &v1::WhatIfResponse) -> Option<Harm> {
     if !response.lost_features.is_empty() {
         return Some(Harm::FeaturesLost(response.lost_features.clone()));
     }
+    let waiting = &response.waiting_features;
     let is_full = response.connections_free.is_some_and(|free| free < response.connections_moving);
     lacking(response, |loss| loss.uncovered.saturating_sub(loss.frozen))
         .or(is_full.then_some(Harm::TooFewConnections))
+        .or_else(|| (!waiting.is_empty()).then(|| Harm::LongerFreeze(waiting.clone())))
 }
 
 fn lacking(response: &v1::WhatIfResponse, units: impl Fn(&v1::Loss) -> u64) -> Option<Harm> {
@@ -109,7 +120,7 @@ mod tests {
     #[test]
     fn a_stop_is_refused_only_if_a_planned_one_would_harm_callers() {
         type Change = fn(&mut v1::WhatIfResponse);
-        let cases: [(Change, Grade); 8] = [
+        let cases: [(Change, Grade); 9] = [
             (|_| {}, Grade::Good),
             (|it| it.votes_left = 1, Grade::Bad),
             (|it| (it.votes_left, it.has_autonomy) = (1, true), Grade::Good),
@@ -117,6 +128,7 @@ mod tests {
             (|it| (it.losses[0].uncovered, it.losses[0].frozen) = (4, 4), Grade::Warn),
             (|it| (it.losses[0].uncovered, it.losses[0].withheld) = (4, 4), Grade::Bad),
             (|it| (it.connections_moving, it.connections_free) = (2, Some(1)), Grade::Bad),
+            (|it| it.waiting_features.push("cpa".to_owned()), Grade::Bad),
             (|it| it.complete = false, Grade::Bad),
         ];
         for (change, grade) in cases {

@@ -19,7 +19,9 @@ use leasehold_types::limits::ELAPSED_MS_MAX;
 use crate::command::{Command, CommandOutcome};
 use crate::id::{AllocationId, Epoch, NodeId};
 use crate::time::Moment;
-use crate::{AllocationState, DivergenceDetector, FrozenLease, Ledger, Level, SupportedLevels};
+use crate::{
+    Allocation, AllocationState, DivergenceDetector, FrozenLease, Ledger, Level, SupportedLevels,
+};
 
 /// The ledger as this process has applied it, with what only this process knows.
 #[derive(Clone, Debug, Default)]
@@ -111,18 +113,23 @@ impl Replica {
     /// the last of them. This leaves out those that time never frees.
     #[must_use]
     pub fn releases_of_removed_nodes(&self) -> BTreeMap<NodeId, Moment> {
-        let wait_ms = self.ledger.wait_timings().map_or(0, |timings| timings.unfreeze_after_ms());
         let mut releases = BTreeMap::new();
-        for (id, (_, since)) in &self.applied_times.frozen_since {
-            let Some(allocation) = self.ledger.allocation(*id) else { continue };
-            if *since != Moment::NEVER
-                && self.ledger.node(allocation.node).is_some_and(|node| node.removed)
-            {
+        for (allocation, released_at) in self.releases() {
+            if self.ledger.node(allocation.node).is_some_and(|node| node.removed) {
                 let release: &mut Moment = releases.entry(allocation.node).or_default();
-                *release = (*release).max(*since + wait_ms);
+                *release = released_at.max(*release);
             }
         }
         releases
+    }
+
+    /// Each frozen allocation that time frees, and when this process, as the leader, would release it.
+    pub fn releases(&self) -> impl Iterator<Item = (&Allocation, Moment)> {
+        let wait_ms = self.ledger.wait_timings().map_or(0, |timings| timings.unfreeze_after_ms());
+        let frozen = self.applied_times.frozen_since.iter();
+        frozen.filter(|(_, (_, since))| *since != Moment::NEVER).filter_map(
+            move |(id, (_, since))| Some((self.ledger.allocation(*id)?, *since + wait_ms)),
+        )
     }
 
     /// Replaces the ledger, after a restart or by a snapshot. All heartbeats and freezes get the

@@ -204,7 +204,8 @@ impl FailoverService {
         })?;
         stopping.extend(self.membership.is_stopping().then_some(self.context.node));
         let voters = voters.after_failure(|node| stopping.contains(&node));
-        self.context.consensus.read_copy(|Replica { ledger, .. }| {
+        self.context.consensus.read_copy(|replica| {
+            let ledger = &replica.ledger;
             require_known(ledger, lost)?;
             stopping.retain(|node| !lost.contains(ledger, *node));
             // Without these reports, the answer is not complete until the nodes' leases have ended.
@@ -214,6 +215,7 @@ impl FailoverService {
             let response = what_if::what_if(ledger, lost, departure, &voters, &reports)?;
             Ok(v1::WhatIfResponse {
                 stopping_nodes: stopping.iter().map(|node| node.0).collect(),
+                waiting_features: what_if::waiting_features(replica, lost, &response.losses),
                 ..response
             })
         })

@@ -8,7 +8,7 @@
 //! A `Departure` says how the site or node stops. It fails (`Unspecified`), is removed from the
 //! cluster, or is fenced. A fenced node grants nothing, but keeps running and voting.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use leasehold_analysis::full_use;
 use leasehold_analysis::loss::{
@@ -17,7 +17,7 @@ use leasehold_analysis::loss::{
 use leasehold_display::{format_duration, format_list};
 use leasehold_ledger::id::{FeatureId, NodeId};
 use leasehold_ledger::time::Timings;
-use leasehold_ledger::{Ledger, SetRecord, UNLIMITED_AUTONOMY_MS};
+use leasehold_ledger::{Ledger, Replica, SetRecord, UNLIMITED_AUTONOMY_MS};
 use leasehold_node::peers::NodeReports;
 use leasehold_wire::v1;
 use tonic::Status;
@@ -92,8 +92,24 @@ pub(crate) fn what_if(
         connections_free: displaced.is_complete.then(|| displaced.total_spare()),
         lost_features: lost_features.into_iter().map(ToString::to_string).collect(),
         stopping_nodes: Vec::new(),
+        waiting_features: Vec::new(),
         has_autonomy: !scenario.autonomous_sets().is_empty(),
     })
+}
+
+/// See `WhatIfResponse.waiting_features`.
+pub(crate) fn waiting_features(
+    replica: &Replica,
+    lost: &FailureDomain,
+    losses: &[v1::Loss],
+) -> Vec<String> {
+    let ledger = &replica.ledger;
+    let frozen = replica.releases().filter(|(held, _)| !lost.contains(ledger, held.node));
+    let frozen = BTreeSet::from_iter(
+        frozen.filter_map(|(held, _)| Some(ledger.pools().get(&held.pool)?.spec.feature.as_str())),
+    );
+    let full = losses.iter().filter(|loss| loss.free == 0 && loss.backup == 0);
+    full.filter(|loss| frozen.contains(&*loss.feature)).map(|loss| loss.feature.clone()).collect()
 }
 
 /// The warning that a new node gives its site half of the votes.
