@@ -5,7 +5,7 @@ use leasehold_grantor::message::{CheckoutItem, EngineUsage};
 use leasehold_grantor::{Bearer, Grantor};
 use leasehold_leader::allocator::Allocator;
 use leasehold_leader::allocator::message::{HeartbeatRequest, OpenLeaseRequest};
-use leasehold_ledger::id::{NodeId, ProcessId};
+use leasehold_ledger::id::{NodeId, ProcessId, RequestId};
 use leasehold_ledger::time::Now;
 use leasehold_ledger::{Checkpoint, Replica};
 use leasehold_messages::{LedgerOperation, PeerRequest, ResponseTicket};
@@ -33,6 +33,10 @@ pub enum EngineRequest {
     Checkin {
         receipt: Vec<u8>,
         is_unbroken: bool,
+    },
+    Unanswered {
+        request: RequestId,
+        kept_receipt: Vec<u8>,
     },
 }
 
@@ -86,6 +90,9 @@ impl EngineRequest {
             }
             Self::LastRenewal { receipt, age_ms, uncounted_ms } => {
                 grantor.handle_last_renewal(now, bearer, &receipt, age_ms, uncounted_ms, ticket);
+            }
+            Self::Unanswered { request, kept_receipt } => {
+                grantor.handle_unanswered(now, bearer.client, request, &kept_receipt, ticket);
             }
             Self::Checkin { receipt, is_unbroken: true } => {
                 grantor.handle_unbroken_checkin(now, bearer.client, &receipt, &no_usage, ticket);

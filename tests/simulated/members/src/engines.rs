@@ -288,7 +288,7 @@ impl FleetEngine {
             self.fleet.record_in_use(self.number, units, checkout.sent_at + checkout.valid_for);
         }
         self.fleet.record_release(self.number);
-        let checkin = Checkin {
+        let checkin = Checkin::Receipt {
             is_unbroken: false,
             bearer: ClientId::ANYONE,
             receipt: checkout.receipt,

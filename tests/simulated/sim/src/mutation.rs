@@ -329,6 +329,12 @@ mutations! {
     /// Crashes: a call's units stay frozen although it has renewed, and then checked in.
     UnbrokenCheckinIgnored = ("a check-in after a last renewal frees nothing", 1)
         => ["service: too many denials in Kill"],
+    /// Lost answers: a grant that its engine never got stays in use until it expires.
+    UnansweredGrantExpires = ("an unanswered grant is not freed", 0)
+        => ["service: calls on the unit of an unanswered grant"],
+    /// Lost answers: a node ends the request's checkout even if the engine uses that very one.
+    KeptReceiptIgnored = ("an unanswered grant is freed although it is used", 0)
+        => ["service: units granted twice"],
     /// Crashes: each check-in frees frozen units, even a repeated one.
     AnyCheckinFrees = ("any check-in frees a dead node's units", 1)
         => ["service: units granted twice"],

@@ -223,6 +223,7 @@ impl SimWorld {
             }
             EngineRequest::Renew { .. }
             | EngineRequest::LastRenewal { .. }
+            | EngineRequest::Unanswered { .. }
             | EngineRequest::Checkin { .. } => self.new_ticket(process, reply_to, MOVE_TIMEOUT_MS),
         };
         if let EngineRequest::Replace { receipt, .. } | EngineRequest::Renew { receipt, .. } =

@@ -127,6 +127,7 @@ impl ClientMachine {
         key: CheckoutKey,
         answer: v1::CheckoutAnswer,
     ) {
+        self.links[rpc.node].unanswered.remove(&key);
         let denial = match answer.answer {
             Some(checkout_answer::Answer::Granted(granted)) => {
                 return self.on_granted(now_ms, rpc, key, granted);
@@ -157,11 +158,15 @@ impl ClientMachine {
                 // The other request may bring the same checkout, so this one is left to expire.
                 return;
             }
+            if let Some(node) = self.in_flight.get(&other).map(|other| other.node) {
+                self.note_unanswered(now_ms, key, node, other);
+            }
             self.abort_loser(now_ms, other, renewal_time_ms(rpc.sent_ms, valid_until_ms));
         }
         let is_awaited = self.clear_in_flight_rpc(key, rpc.id);
         if is_awaited && is_usable {
             self.check_in_expired_checkout(now_ms, key, rpc.node);
+            self.note_kept_receipt(key, &granted.receipt);
             self.become_held(now_ms, rpc, key, granted.receipt.into(), valid_until_ms);
             self.reports.expect_usage();
         } else if !self.may_be_held_license(key, &granted.receipt) {
@@ -424,6 +429,9 @@ impl ClientMachine {
         key: CheckoutKey,
         failure: &RpcFailure,
     ) {
+        if !failure.was_not_done {
+            self.note_unanswered(now_ms, key, rpc.node, rpc.id);
+        }
         let has_won = false;
         self.end_race(key, rpc.id, has_won);
         if !self.clear_in_flight_rpc(key, rpc.id) {

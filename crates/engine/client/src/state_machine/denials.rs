@@ -32,6 +32,7 @@ impl ClientMachine {
             CheckoutVerdict::DeniedEverywhere => self.router.jitter(retry_delay_ms(&denial)),
             CheckoutVerdict::TryOtherNode | CheckoutVerdict::AvoidNode => 0,
         };
+        self.expect_returning_units(now_ms, key, &denial);
         let Some(session) = self.sessions.get_mut(&key) else { return };
         if verdict != CheckoutVerdict::DeniedEverywhere {
             session.denied_until.insert(rpc.node, now_ms + retry_delay_ms(&denial));

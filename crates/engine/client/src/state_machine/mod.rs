@@ -30,6 +30,7 @@
 //! | `verdict.rs`, `denials.rs` | the retry policy for each denial reason, and when a denial is final |
 //! | `last_renewal.rs` | frees the units of a call whose node has crashed |
 //! | `returning_units.rs` | repeats a checkout that has overtaken this client's check-in |
+//! | `unanswered.rs` | frees a grant whose answer was lost |
 //! | `eviction.rs` | a license that an operator has taken back |
 //! | `moves.rs` | failback of running checkouts to a better node |
 //! | `reports.rs`, `flush.rs` | usage reports for billing, and the wait for them |
@@ -60,6 +61,7 @@ mod session;
 mod silence;
 #[cfg(test)]
 mod tests;
+mod unanswered;
 pub(crate) mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -204,6 +206,7 @@ struct NodeLink {
     /// Why the node is down.
     last_failure: Option<String>,
     overload: Option<overload::Overload>,
+    unanswered: unanswered::UnansweredCheckouts,
 }
 
 /// An RPC that has not completed yet.
@@ -259,6 +262,7 @@ impl ClientMachine {
             return None;
         }
         self.asking_count += 1;
+        let overtaken = self.pending_checkin(&terms).filter(|_| terms.wait_ms == 0);
         let asking = AskingStage {
             request_id: self.new_request_id(),
             started_ms: now_ms,
@@ -270,7 +274,8 @@ impl ClientMachine {
             hedge: Hedge::NotSent,
             denied_by: Vec::new(),
             first_shortage_ms: None,
-            may_overtake_checkin: terms.wait_ms == 0 && self.may_overtake_checkin(&terms),
+            may_overtake_checkin: overtaken.is_some(),
+            overtaken,
         };
         let key = self.add_session(Session::new(terms, SessionStage::Asking(asking)));
         self.tick(now_ms);
@@ -347,6 +352,7 @@ impl ClientMachine {
             self.batch_early_renewals(now_ms, &mut renewals);
         }
         self.send_renewals(now_ms, renewals);
+        self.check_in_unanswered(now_ms);
         self.send_reports(now_ms);
         self.send_due_pings(now_ms);
     }
@@ -507,8 +513,7 @@ impl ClientMachine {
     }
 
     fn add_session(&mut self, session: Session) -> CheckoutKey {
-        let key = self.next_key;
-        self.next_key += 1;
+        let key = self.new_key();
         self.sessions.insert(key, Box::new(session));
         self.reschedule(key);
         key
@@ -538,6 +543,11 @@ impl ClientMachine {
         if let Some(due_ms) = next_due_ms {
             self.schedule.insert((due_ms, key));
         }
+    }
+
+    fn new_key(&mut self) -> CheckoutKey {
+        self.next_key += 1;
+        self.next_key - 1
     }
 
     fn new_request_id(&mut self) -> [u8; 16] {

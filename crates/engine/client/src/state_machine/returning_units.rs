@@ -10,6 +10,7 @@
 
 use super::session::{AskingStage, EndingStage};
 use super::{CheckoutKey, CheckoutTerms, ClientMachine, OutgoingRpc, RpcItems};
+use crate::error::Denial;
 
 /// How long units may still be on their way after a check-in's attempt. That covers two commits
 /// between distant sites, and the pause between two recalls.
@@ -30,10 +31,30 @@ pub(super) struct ReturningUnits {
 }
 
 impl ClientMachine {
-    /// Whether the newest call that has ended is not checked in yet, and has one of these features.
-    pub(super) fn may_overtake_checkin(&self, terms: &CheckoutTerms) -> bool {
-        let ended = self.returning_units.last_ended.and_then(|key| self.sessions.get(&key));
-        ended.is_some_and(|ended| ended.terms.shares_feature_with(terms))
+    /// The newest call that has ended, if it is not checked in yet, and has one of these features.
+    pub(super) fn pending_checkin(&self, terms: &CheckoutTerms) -> Option<CheckoutKey> {
+        self.returning_units.last_ended.filter(|key| {
+            self.sessions.get(key).is_some_and(|ended| ended.terms.shares_feature_with(terms))
+        })
+    }
+
+    /// Units are on a detour if some are frozen, as for a moment at each stop of a node, or if an overtaken check-in is
+    /// still pending after a pause.
+    pub(super) fn expect_returning_units(
+        &mut self,
+        now_ms: u64,
+        key: CheckoutKey,
+        denial: &Denial,
+    ) {
+        let Some(&mut AskingStage { overtaken, first_shortage_ms, .. }) = self.asking_stage(key)
+        else {
+            return;
+        };
+        let is_checkin_late = first_shortage_ms.is_some()
+            && overtaken.is_some_and(|ended| self.sessions.contains_key(&ended));
+        if denial.is_shortage() && (denial.units_frozen > 0 || is_checkin_late) {
+            self.returning_units.expect_detour(now_ms);
+        }
     }
 
     /// If a lone checkout would wait behind a lone check-in whose units it can't need, takes its request.

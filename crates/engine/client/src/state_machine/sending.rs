@@ -118,6 +118,16 @@ impl ClientMachine {
         let receipt = ending.receipt.clone().into();
         let is_unbroken = ending.is_unbroken;
         let item = v1::CheckinItem { receipt, is_unbroken, ..Default::default() };
+        self.queue_checkin_item(now_ms, key, node, item);
+    }
+
+    pub(super) fn queue_checkin_item(
+        &mut self,
+        now_ms: u64,
+        key: CheckoutKey,
+        node: NodeIndex,
+        item: v1::CheckinItem,
+    ) {
         let is_checkin = |rpc: &OutgoingRpc| matches!(rpc.items, RpcItems::Checkin(_));
         let id = match self.joinable_rpc(node, is_checkin) {
             Some(OutgoingRpc { id, items: RpcItems::Checkin(items), .. }) => {

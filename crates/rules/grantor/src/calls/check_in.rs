@@ -11,7 +11,7 @@
 
 use std::collections::BTreeSet;
 
-use leasehold_ledger::id::{CheckoutId, ClientId};
+use leasehold_ledger::id::{CheckoutId, ClientId, RequestId};
 use leasehold_ledger::time::{Moment, Now};
 use leasehold_messages::{DenialKind, PeerRequest, ResponseTicket};
 use leasehold_types::limits::CHECKED_IN_MAX;
@@ -101,6 +101,35 @@ impl Grantor {
             Err(reason) => self.deny(ticket, reason),
         }
         self.send_next_operation(now);
+    }
+
+    /// Ends the checkout that this node has granted to `request`, whose engine got no answer. If the
+    /// engine has a `kept_receipt`, that must be for another checkout.
+    pub fn handle_unanswered(
+        &mut self,
+        now: Now,
+        client: ClientId,
+        request: RequestId,
+        kept_receipt: &[u8],
+        ticket: ResponseTicket,
+    ) {
+        let is_unused = |id| {
+            kept_receipt.is_empty()
+                || self
+                    .catalog
+                    .receipt_keys
+                    .open(kept_receipt)
+                    .is_ok_and(|kept| kept.checkout != id)
+        };
+        match self.calls.by_request(request) {
+            Some((call, checkout)) if call.state() == CallState::Running && is_unused(call.id) => {
+                let origin = checkout.origin_at_grant();
+                let receipt =
+                    self.seal_receipt(call.id, checkout.issued_at, &origin, &checkout.lines);
+                self.handle_checkin(now, client, &receipt, &EngineUsage::default(), ticket);
+            }
+            _ => self.answer(ticket, GrantorResponse::Accepted),
+        }
     }
 
     /// Returns whether the checkout has ended. `false`: the response is deferred until the checkout

@@ -125,6 +125,12 @@ pub(crate) fn mutate_items(mutation: Option<Mutation>, items: &mut RpcItems) {
         (Some(Mutation::UnbrokenCheckinIgnored), RpcItems::Checkin(items)) => {
             items.iter_mut().for_each(|item| item.is_unbroken = false);
         }
+        (Some(Mutation::UnansweredGrantExpires), RpcItems::Checkin(items)) => {
+            items.iter_mut().for_each(|item| item.unanswered_request_id.clear());
+        }
+        (Some(Mutation::KeptReceiptIgnored), RpcItems::Checkin(items)) => {
+            items.iter_mut().for_each(|item| item.kept_receipt.clear());
+        }
         (Some(_) | None, _) => {}
     }
 }

@@ -36,6 +36,11 @@ const SCENARIOS: [ServiceScript; 7] = [
 
 pub(super) fn run(seed: u64, mutation: Option<Mutation>) -> Result<(), String> {
     let script = SCENARIOS[usize::try_from(seed).unwrap_or(0) % SCENARIOS.len()];
+    run_script(script, seed, mutation)?;
+    run_script(unanswered_grant, seed, mutation)
+}
+
+fn run_script(script: ServiceScript, seed: u64, mutation: Option<Mutation>) -> Result<(), String> {
     let set = production_set("main", [(FEATURE, 1)]);
     let mut stage = ScenarioStage::new(mutation, vec![set]);
     stage.wait(seed / SCENARIOS.len() as u64 * PHASE_STEP_MS % Timings::default().heartbeat_ms);
@@ -50,6 +55,25 @@ fn listed_call(stage: &mut ScenarioStage, receipt: Vec<u8>) -> Result<(), String
     stage.wait(STEP_MS);
     let granted = check_in_and_call(stage, receipt);
     stage.require("calls on a stopped node's unit", granted, 1)
+}
+
+/// The engine names the call's request as unanswered: first although it uses the grant, and then in earnest.
+fn unanswered_grant(stage: &mut ScenarioStage, receipt: Vec<u8>) -> Result<(), String> {
+    for (kept_receipt, subject, expected) in [
+        (receipt, "units granted twice", 0),
+        (Vec::new(), "calls on the unit of an unanswered grant", 1),
+    ] {
+        let item = v1::CheckinItem {
+            unanswered_request_id: 1_u128.to_be_bytes().to_vec().into(),
+            kept_receipt: kept_receipt.into(),
+            ..Default::default()
+        };
+        stage.send(0, 0, RpcItems::Checkin(vec![item]));
+        stage.wait(STEP_MS);
+        let granted = stage.begin_calls(0, TENANT, 1);
+        stage.require(subject, granted, expected)?;
+    }
+    Ok(())
 }
 
 /// The answer to the first check-in was lost, and the retry reaches another node.

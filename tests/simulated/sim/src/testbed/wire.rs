@@ -51,9 +51,14 @@ pub(crate) fn decode_items(
             EngineRequest::Renew { receipt, age_ms, uncounted_ms }
         }
     };
-    let checkin = |sent: &v1::CheckinItem| EngineRequest::Checkin {
-        receipt: sent.receipt.to_vec(),
-        is_unbroken: sent.is_unbroken,
+    let checkin = |sent: &v1::CheckinItem| match &sent.unanswered_request_id[..] {
+        [] => {
+            EngineRequest::Checkin { receipt: sent.receipt.to_vec(), is_unbroken: sent.is_unbroken }
+        }
+        request => EngineRequest::Unanswered {
+            request: decode_request_id(request),
+            kept_receipt: sent.kept_receipt.to_vec(),
+        },
     };
     match items {
         RpcItems::Checkout(items) => items.iter().map(checkout).collect(),

@@ -27,7 +27,9 @@ use leasehold_grantor::{
     ReportedFailure,
 };
 use leasehold_ledger::command::Command;
-use leasehold_ledger::id::{CheckoutId, ClientId, EngineId, NodeId, PoolId, SiteName, TenantName};
+use leasehold_ledger::id::{
+    CheckoutId, ClientId, EngineId, NodeId, PoolId, RequestId, SiteName, TenantName,
+};
 use leasehold_ledger::usage::MeteredUsage;
 use leasehold_messages::activity::{ActivityPage, ActivityRequest, CallRecord};
 use leasehold_messages::{Denial, DenialKind, FeatureUnits, HandOverOutcome, Recall};
@@ -188,15 +190,18 @@ pub struct ReceiptUsage {
     pub overrun_ms: u64,
 }
 
-/// An engine's request to end a checkout, with the overrun that it reports.
+/// An engine's request to end a checkout. `bearer` is the client that presents the receipt.
 #[derive(Clone, Debug)]
-pub struct Checkin {
-    /// The client that presents the receipt.
-    pub bearer: ClientId,
-    pub receipt: Bytes,
-    pub usage: EngineUsage,
-    /// The engine got the receipt while its license was valid, and before any attempt to check in.
-    pub is_unbroken: bool,
+pub enum Checkin {
+    Receipt {
+        bearer: ClientId,
+        receipt: Bytes,
+        usage: EngineUsage,
+        /// The engine got the receipt while its license was valid, and before any attempt to check in.
+        is_unbroken: bool,
+    },
+    /// The engine got no answer to this request, and uses `kept_receipt` instead, if any.
+    Unanswered { bearer: ClientId, request: RequestId, kept_receipt: Bytes },
 }
 
 /// The client that sends a request.

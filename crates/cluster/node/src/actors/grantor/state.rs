@@ -305,7 +305,7 @@ impl GrantorState {
             ScheduledWork::Item(
                 ticket,
                 _,
-                GrantorItem::Checkin(Checkin { bearer, receipt, usage, is_unbroken }),
+                GrantorItem::Checkin(Checkin::Receipt { bearer, receipt, usage, is_unbroken }),
             ) => {
                 if is_unbroken {
                     self.grantor.handle_unbroken_checkin(now, bearer, &receipt, &usage, ticket);
@@ -313,6 +313,11 @@ impl GrantorState {
                     self.grantor.handle_checkin(now, bearer, &receipt, &usage, ticket);
                 }
             }
+            ScheduledWork::Item(
+                ticket,
+                _,
+                GrantorItem::Checkin(Checkin::Unanswered { bearer, request, kept_receipt }),
+            ) => self.grantor.handle_unanswered(now, bearer, request, &kept_receipt, ticket),
             ScheduledWork::Item(ticket, _, GrantorItem::ForwardedCheckin { receipt }) => {
                 self.grantor.handle_forwarded_checkin(now, &receipt, ticket);
             }

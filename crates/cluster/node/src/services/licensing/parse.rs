@@ -140,9 +140,23 @@ pub(crate) fn parse_renewal(item: v1::RenewItem, bearer: ClientId) -> Result<Ren
 }
 
 pub(crate) fn parse_checkin(item: v1::CheckinItem, bearer: ClientId) -> Result<Checkin, Denial> {
-    let v1::CheckinItem { receipt, usage, overrun_ms, is_unbroken } = item;
+    let v1::CheckinItem {
+        receipt,
+        usage,
+        overrun_ms,
+        is_unbroken,
+        unanswered_request_id,
+        kept_receipt,
+    } = item;
     require_no_usage(&usage)?;
-    Ok(Checkin { bearer, receipt, is_unbroken, usage: EngineUsage { overrun_ms, uncounted_ms: 0 } })
+    if unanswered_request_id.is_empty() {
+        let usage = EngineUsage { overrun_ms, uncounted_ms: 0 };
+        return Ok(Checkin::Receipt { bearer, receipt, is_unbroken, usage });
+    }
+    let request = unanswered_request_id[..]
+        .try_into()
+        .map_err(|_| InvalidRequestField::new("unanswered_request_id", "16 bytes"))?;
+    Ok(Checkin::Unanswered { bearer, request: RequestId(request), kept_receipt })
 }
 
 /// Only `Report` counts work. An engine discards the work of an item that succeeds, so ignoring the

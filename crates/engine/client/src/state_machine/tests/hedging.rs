@@ -85,6 +85,26 @@ fn the_same_license_from_two_addresses_of_one_node_is_not_checked_in() {
 }
 
 #[test]
+fn a_request_without_an_answer_is_named_when_its_node_serves_again() {
+    let Race { mut machine, first, second, hedged_ms, .. } = race();
+    machine.on_call_ended(hedged_ms + 1, second.id, Ok(granted("second")));
+    machine.on_call_ended(START_MS + 2_000, first.id, no_answer());
+    assert_eq!(take_calls(&mut machine), []);
+    let pings = machine.in_flight.iter().filter(|(_, rpc)| rpc.node == first.node);
+    let ping = pings.map(|(id, _)| *id).next().unwrap();
+    machine.on_call_ended(START_MS + 9_000, ping, serving());
+    let checkin = only_call(&mut machine);
+    let expected = v1::CheckinItem {
+        unanswered_request_id: request_id(&first).to_vec().into(),
+        kept_receipt: "second".into(),
+        ..Default::default()
+    };
+    assert_eq!((checkin.node, checkins(&checkin)), (first.node, &[expected][..]));
+    machine.on_call_ended(START_MS + 9_001, checkin.id, no_answer());
+    assert_eq!((take_calls(&mut machine), machine.counts()), (vec![], [0, 1, 0, 0]));
+}
+
+#[test]
 fn a_denial_or_failure_of_either_request_leaves_the_decision_to_the_other() {
     for is_first_lost in [true, false] {
         for loss in [Ok(checkout_denied(Reason::Exhausted)), no_answer()] {

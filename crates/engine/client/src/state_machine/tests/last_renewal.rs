@@ -96,6 +96,31 @@ fn a_checkout_that_began_beside_a_pending_check_in_is_repeated_once() {
 }
 
 #[test]
+fn a_checkout_is_repeated_for_a_short_time_while_a_check_in_is_late_or_units_are_frozen() {
+    for (units_frozen, attempts_ms) in
+        [(0, &[2_000, 2_050, 2_300, 2_550, 2_800][..]), (1, &[2_000, 2_250, 2_500, 2_750])]
+    {
+        let (mut machine, key) = machine_with_license(1);
+        if units_frozen == 0 {
+            machine.depart(2_000, key);
+            only_call(&mut machine);
+        }
+        machine.take_notices();
+        machine.checkout(2_000, checkout_request());
+        let reason = Reason::Exhausted.into();
+        let denied = Denied { reason, units_frozen, ..Default::default() };
+        let answer = CheckoutAnswer { answer: Some(checkout_answer::Answer::Denied(denied)) };
+        for &now_ms in attempts_ms {
+            assert_eq!(machine.take_notices(), []);
+            machine.tick(now_ms);
+            let call = only_call(&mut machine);
+            machine.on_call_ended(now_ms, call.id, Ok(RpcAnswers::Checkout(vec![answer.clone()])));
+        }
+        assert_matches!(machine.take_notices()[..], [ClientNotice::Refused { .. }]);
+    }
+}
+
+#[test]
 fn a_checkout_is_repeated_while_the_ended_call_before_it_is_still_moving() {
     let (mut machine, key) = machine_with_license(2);
     let (started_ms, renewal) = next_call(&mut machine);
