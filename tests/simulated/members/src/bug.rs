@@ -56,7 +56,7 @@ pub const MAX_SEARCHED_SEEDS: u64 = 500;
 impl InjectedBug {
     /// Each bug with its name on the command line, and a seed that catches it, so that the tests
     /// need not search for one.
-    pub const ALL: [(&'static str, InjectedBug, u64); 35] = [
+    pub const ALL: [(&'static str, InjectedBug, u64); 36] = [
         ("acknowledges-before-sync", Self::AcknowledgesBeforeSync, 0),
         ("refused-join-votes", Self::RefusedJoinVotes, 176),
         ("init-after-join", Self::InitAfterJoin, 0),
@@ -95,6 +95,7 @@ impl InjectedBug {
         ("votes-time-out-early", Self::Disk(DiskBug::VotesTimeOutEarly), 1),
         ("heartbeats-time-out-early", Self::Disk(DiskBug::HeartbeatsTimeOutEarly), 2),
         ("leader-ignores-reach", Self::Cut(CutBug::LeaderIgnoresReach), 1),
+        ("step-down-ignores-reach", Self::Cut(CutBug::StepDownIgnoresReach), 0),
         ("no-relay", Self::Cut(CutBug::NoRelay), 0),
     ];
 

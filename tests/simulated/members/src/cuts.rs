@@ -18,6 +18,8 @@ use crate::world::MembersWorld;
 pub enum CutBug {
     /// The leader does not learn whom the voters reach.
     LeaderIgnoresReach,
+    /// A witness hands leadership on to a voter that reaches fewer nodes.
+    StepDownIgnoresReach,
     /// Checkouts are not handed over through the leader.
     NoRelay,
 }
@@ -43,6 +45,11 @@ pub(crate) async fn run_history(world: &mut MembersWorld, seed: u64) -> anyhow::
     match world.bug {
         Some(InjectedBug::Cut(CutBug::LeaderIgnoresReach)) => {
             world.network.set_timeout("/Reach", Duration::ZERO);
+        }
+        Some(InjectedBug::Cut(CutBug::StepDownIgnoresReach)) => {
+            for witness in world.processes_at("witness") {
+                world.network.forge_reach(witness, world.nodes.keys().copied().collect());
+            }
         }
         Some(InjectedBug::Cut(CutBug::NoRelay)) => {
             world.network.set_timeout("/RelayHandOver", Duration::ZERO);

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use http_body_util::{BodyExt, Full};
 use leasehold_consensus::{PeerChannelError, PeerGrpcChannel};
-use leasehold_wire::internal::v1::{CallBackResponse, DescribeResponse};
+use leasehold_wire::internal::v1::{CallBackResponse, DescribeResponse, ReachResponse};
 use prost::Message;
 use tokio::time::Instant;
 use tonic::Status;
@@ -52,6 +52,8 @@ struct NetworkState {
     /// For an address, what its node seems to say about itself if it can't be reached. It is set
     /// only under the bug `MajorityFounds`.
     forged_descriptions: BTreeMap<String, DescribeResponse>,
+    /// For a process, whom all others seem to reach. It is set only under the bug `StepDownIgnoresReach`.
+    forged_reach: BTreeMap<u64, ReachResponse>,
     /// One side of a partition. These processes can reach only each other.
     partitioned: BTreeSet<u64>,
     /// The pairs of processes of which the first can't call the second.
@@ -105,6 +107,7 @@ impl MemoryNetwork {
             crash_countdowns: BTreeMap::new(),
             forged_callback: None,
             forged_descriptions: BTreeMap::new(),
+            forged_reach: BTreeMap::new(),
             partitioned: BTreeSet::new(),
             cut_lines: BTreeSet::new(),
             is_reliable: false,
@@ -254,6 +257,10 @@ impl MemoryNetwork {
         self.lock().cut_lines.contains(&(from, to))
     }
 
+    pub(crate) fn forge_reach(&self, asking_process: u64, node_ids: Vec<u64>) {
+        self.lock().forged_reach.insert(asking_process, ReachResponse { node_ids });
+    }
+
     /// From now on, every message arrives soon, and once.
     pub(crate) fn stop_faults(&self) {
         let mut state = self.lock();
@@ -355,6 +362,10 @@ impl MemoryNetwork {
         if let Some(response) = forged
             && path.ends_with("/CallBack")
         {
+            return Ok(build_response(&response));
+        }
+        let forged = self.lock().forged_reach.get(&from).cloned();
+        if let Some(response) = forged.filter(|_| path.ends_with("/Reach")) {
             return Ok(build_response(&response));
         }
         let listener = self.lock().find_listener(from, &address, opens_connection(path, &body));
