@@ -208,7 +208,7 @@ fn a_renewal_finds_a_node_that_was_silent_when_its_own_node_dies() {
         assert!(now_ms < hedged_ms + 15_000, "the renewal never reaches the node that is back");
         machine.tick(now_ms);
         while let Some(call) = machine.outgoing_rpcs.pop() {
-            if call.node == first.node && call.items != RpcItems::Health {
+            if call.node == first.node && matches!(call.items, RpcItems::Renew(_)) {
                 return assert_eq!(&renewals(&call)[0].receipt[..], b"second");
             }
             let result = if call.node == first.node { serving() } else { not_sent() };
