@@ -97,9 +97,10 @@ impl Fault {
             }
             Self::LineCut | Self::LineHalfCut | Self::EastAlone => {
                 let east = scene.parties_at("east");
-                let others = match self {
-                    Self::EastAlone => scene.parties().filter(|it| !east.contains(it)).collect(),
-                    _ => scene.parties_at("west"),
+                let others = if matches!(self, Self::EastAlone) {
+                    scene.parties().filter(|it| !east.contains(it)).collect()
+                } else {
+                    scene.parties_at("west")
                 };
                 for (&near, &far) in
                     east.iter().flat_map(|near| others.iter().map(move |far| (near, far)))

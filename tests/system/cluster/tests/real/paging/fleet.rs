@@ -55,9 +55,14 @@ impl Fleet {
         Some(self.engines.use_log().refused_callers().first()?.from_ms)
     }
 
-    pub(super) async fn wait_until_served(&self, more: usize) {
+    pub(super) async fn wait_until_served(&self, more: u64) {
         let use_log = self.engines.use_log();
-        wait_for_started_calls(use_log, use_log.calls_started() + more - 1, TIMEOUT).await;
+        wait_for_started_calls(
+            use_log,
+            use_log.calls_started() + usize::try_from(more).unwrap() - 1,
+            TIMEOUT,
+        )
+        .await;
     }
 }
 
