@@ -9,8 +9,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::ops::Range;
 
-use leasehold_ledger::Ledger;
 use leasehold_ledger::id::{FeatureId, SetName};
+use leasehold_ledger::{ContractPhase, Ledger};
 use leasehold_types::entitlement::SetKind;
 use leasehold_types::limits::EPISODES_MAX;
 use leasehold_wire::v1::{self, HistoryDetail};
@@ -87,9 +87,9 @@ pub fn add_licenses(
     }
     let mut backups: BTreeMap<(&SetName, &FeatureId), v1::BackupCapacity> = BTreeMap::new();
     for spec in ledger.pools().values().map(|pool| &pool.spec) {
-        if ledger.sets().get(&spec.set).is_some_and(|set| set.kind == SetKind::Backup) {
+        if let Some(set) = ledger.sets().get(&spec.set).filter(|set| set.kind == SetKind::Backup) {
             let row = backups.entry((&spec.set, &spec.feature)).or_default();
-            if ledger.sets().check_grantable(spec).is_ok() {
+            if set.contract == ContractPhase::Running {
                 row.bought_today = spec.entitled.get();
             }
         }
@@ -270,6 +270,8 @@ fn outlier_count(hours: u64) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use leasehold_ledger::testing::fixture::{backup_for, bootstrapped_ledger, production_set};
+
     use super::*;
     use crate::archive::tests::{DAY_S, FIRST_MINUTE, minute, open};
 
@@ -286,6 +288,15 @@ mod tests {
         let request = v1::ShowCapacityRequest { last_s: 365 * 86_400, ..Default::default() };
         let now_s = DAY_S + 60 * (records.last().unwrap().0 + 1);
         run_query(&archive, None, &Calendar::for_time_zone(zone).unwrap(), now_s, &request).unwrap()
+    }
+
+    #[test]
+    fn a_backup_set_on_standby_shows_the_units_that_were_bought() {
+        let spare = backup_for("east", production_set("spare", &[("cpa", 7)]));
+        let ledger = bootstrapped_ledger(&[(1, "east")], vec![spare]);
+        let mut response = v1::ShowCapacityResponse::default();
+        add_licenses(&mut response, &v1::ShowCapacityRequest::default(), &ledger, 0, DAY_S);
+        assert_eq!(response.backups[0].bought_today, 7);
     }
 
     #[test]

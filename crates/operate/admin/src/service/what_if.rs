@@ -325,6 +325,8 @@ mod tests {
     use leasehold_ledger::command::Command;
     use leasehold_ledger::id::Epoch;
     use leasehold_ledger::policy::{Policy, TenantRules};
+    use leasehold_ledger::testing::fixture;
+    use leasehold_ledger::time::Moment;
     use leasehold_ledger::units::Units;
     use leasehold_messages::{ConnectionUse, GrantorReport, PoolUse};
     use leasehold_node::peers::AgedReport;
@@ -454,6 +456,23 @@ mod tests {
             assert_eq!(strict_caps_warning(&ledger).is_none(), has_soft_caps);
             let warnings = what_if_fails(&ledger, 2).warnings.concat();
             assert_eq!(warnings.contains("tenant acme can be denied"), !has_soft_caps);
+        }
+    }
+
+    #[test]
+    fn callers_wait_for_the_frozen_units_of_another_node_only_if_no_other_unit_is_free() {
+        let mut ledger = fixture::two_node_ledger();
+        let (pool, spec) =
+            ledger.pools().first_key_value().map(|(id, it)| (*id, it.spec.clone())).unwrap();
+        fixture::draw_allocation(&mut ledger, 1, pool, 5);
+        fixture::freeze(&mut ledger, 1);
+        let mut replica = Replica::default();
+        replica.install(ledger, Moment(0));
+        for (stopped, free, waiting) in [(2, 0, 1), (2, 1, 0), (1, 0, 0)] {
+            let losses =
+                [v1::Loss { feature: spec.feature.to_string(), free, ..Default::default() }];
+            let stopped = FailureDomain::Node(NodeId(stopped));
+            assert_eq!(waiting_features(&replica, &stopped, &losses).len(), waiting);
         }
     }
 }

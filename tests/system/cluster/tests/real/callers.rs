@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use leasehold_client::{CheckoutOptions, Client, ClientConfig, Endpoint, Security};
-use leasehold_cluster_tests::{Cluster, ClusterSettings, fetch_metric, wait_until};
+use leasehold_cluster_tests::{Cluster, ClusterSettings, NetworkMode, fetch_metric, wait_until};
 use tokio::task::JoinSet;
 
 use crate::node_ids::other_nodes;
@@ -85,6 +85,31 @@ async fn a_caller_gets_its_license_at_another_site_before_its_dark_node_times_ou
         (cluster.status(leader).await.pools[0].in_use == 0).then_some(())
     })
     .await;
+}
+
+/// The checkout would expire only long after [`TIMEOUT`].
+#[tokio::test(flavor = "multi_thread")]
+async fn a_grant_whose_answer_was_lost_is_free_when_its_node_answers_again() {
+    const ENGINE: u64 = 1_000;
+    let mut settings =
+        ClusterSettings { network_mode: NetworkMode::Mesh, ..ClusterSettings::quick() };
+    settings.timings.checkout_ttl_ms = 120_000;
+    let mut cluster = Cluster::start(settings, 1, &[("asr.tier1", 2)]).await;
+    let config = cluster.engine_config_for_party(ENGINE, &[1], "site-1").await;
+    let client = Client::connect(&ClientConfig { learns_nodes: false, ..config }).unwrap();
+    let running = client.checkout_with(CALL, wait_of(10_000)).await.unwrap();
+    cluster.cut_one_way(1, ENGINE);
+    client.checkout(CALL).await.unwrap_err();
+    let wait_for_use = async |cluster: &mut Cluster, units| {
+        wait_until(&format!("{units} units are in use"), TIMEOUT, async || {
+            (cluster.status(1).await.pools[0].in_use == units).then_some(())
+        })
+        .await;
+    };
+    wait_for_use(&mut cluster, 2).await;
+    cluster.heal();
+    wait_for_use(&mut cluster, 1).await;
+    assert!(running.is_valid());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,6 +4,7 @@
 //! But the audit trail has each URL as an operator typed it, even one that the node rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::path::Path;
 
 use leasehold_display::{format_count, format_list, to_sentence, wrap};
@@ -17,9 +18,9 @@ const NAME_FIELDS: [(&str, &str); 10] = [
     ("clients", "clients"),
     ("tenant", "tenants"),
     ("tenants", "tenants"),
-    ("who", "people"),
-    ("by", "people"),
-    ("subject", "people"),
+    ("who", "people and nodes"),
+    ("by", "people and nodes"),
+    ("subject", "people and nodes"),
     ("name", "others"),
     ("site", "sites"),
     ("address", "addresses"),
@@ -129,7 +130,9 @@ impl Contents {
         if let Some((_, kind)) = NAME_FIELDS.iter().find(|(known, _)| *known == field)
             && !name.is_empty()
         {
-            self.names.entry(kind).or_default().insert(name.to_owned());
+            // Each connection of an engine has another port.
+            let name = name.parse().map_or(name.to_owned(), |it: SocketAddr| it.ip().to_string());
+            self.names.entry(kind).or_default().insert(name);
         }
     }
 }
@@ -170,11 +173,11 @@ mod tests {
     fn names_and_typed_reasons_are_listed_but_not_the_reasons_of_denials() {
         let mut contents = Contents::default();
         let documents = r#"{"by": "ann", "reason": "patch day"}
-            {"denials": [{"client": "ivr", "reason": "exhausted"}]}
+            {"denials": [{"client": "ivr", "reason": "exhausted", "address": "10.0.0.1:40001"}]}
             {"tenants": {"bank": {"clients": ["dialer"]}}}"#;
         contents.add_file("a.json", documents);
         contents.add_file("a.prom", "harmed{feature=\"cpa\",tenant=\"shop\"} 1\n");
-        let expected = "- clients: \"dialer\", \"ivr\"\n- people: \"ann\"\n\
+        let expected = "- addresses: \"10.0.0.1\"\n- clients: \"dialer\", \"ivr\"\n- people and nodes: \"ann\"\n\
                         - tenants: \"bank\", \"shop\"\n- reason: \"patch day\"\n\n";
         assert!(contents.describe().contains(expected), "{}", contents.describe());
     }

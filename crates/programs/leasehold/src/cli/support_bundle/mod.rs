@@ -114,14 +114,19 @@ async fn find_nodes(
 ) -> Result<BTreeMap<String, Node>, Failure> {
     let mut addresses = BTreeSet::from_iter(connection.addresses()?);
     let target = connection.target().await?;
+    let mut asked_members = BTreeSet::new();
     match target.call(target.client().list_members(v1::ListMembersRequest {})).await {
-        Ok(listed) => addresses.extend(listed.members.into_iter().map(|it| it.admin_address)),
+        Ok(listed) => {
+            for member in listed.members.into_iter().filter(|it| !it.admin_address.is_empty()) {
+                asked_members.insert(member.node_id);
+                addresses.insert(member.admin_address);
+            }
+        }
         Err(failure) => {
             let advice = "Name all nodes with --admin, and repeat this command";
             contents.add_gap("the list of nodes", &failure.to_string(), advice);
         }
     }
-    addresses.remove("");
     let answers = join_all(addresses.iter().map(|address| ask_node(connection, address))).await;
     let mut nodes = BTreeMap::new();
     for (address, answer) in addresses.iter().zip(answers) {
@@ -136,7 +141,8 @@ async fn find_nodes(
     let statuses = || nodes.values().filter_map(|node| node.status.as_ref());
     let members = statuses().flat_map(|status| &status.nodes);
     for member in members.filter(|member| member.lease() != v1::LeaseState::Removed) {
-        if statuses().all(|status| status.answering_node != member.node_id) {
+        let has_answered = statuses().any(|status| status.answering_node == member.node_id);
+        if !has_answered && !asked_members.contains(&member.node_id) {
             let advice = "If it runs, add its address to --admin, and repeat this command";
             let what = format!("node {}", node_name(member.node_id));
             contents.add_gap(&what, "no status came from this member", advice);
