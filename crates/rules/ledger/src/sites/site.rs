@@ -329,7 +329,7 @@ impl Ledger {
     }
 
     /// Drains a site by an operator's order. Refused unless another site is up and has no drain.
-    /// From format level 7 on, a later end extends a drain, and changes nothing else.
+    /// From format level 7 on, a later end extends a drain. It is then the newer order's, and nothing else changes.
     pub(crate) fn drain_site(
         &mut self,
         name: &SiteName,
@@ -348,7 +348,7 @@ impl Ledger {
             if !is_later || self.level < CUT_OFF_LEVEL {
                 return Err(CommandRefusal::SiteDrained { site: name.clone() });
             }
-            drain.until_ms = until_ms;
+            (drain.until_ms, drain.operator_override) = (until_ms, operator_override);
             self.record_event(EventKind::SiteDrained { site: name.clone(), for_ms });
             return Ok(());
         }

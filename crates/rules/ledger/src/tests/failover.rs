@@ -625,7 +625,12 @@ fn a_later_end_extends_a_drain_and_undoes_no_stand_down() {
     apply_ok(&mut ledger, &drain(20_000));
     apply_ok(&mut ledger, &as_order(Command::StandDown { set: set.clone() }));
     assert!(matches!(ledger.apply(&drain(10_000)), CommandOutcome::Refused(_)));
+    let number = |ledger: &Ledger| {
+        ledger.sites().find_map(|(_, site)| Some(site.drain.as_ref()?.operator_override.number))
+    };
+    let first = number(&ledger);
     apply_ok(&mut ledger, &drain(60_000));
+    assert!(number(&ledger) > first, "a resume of the first order would end this one");
     advance_clock(&mut ledger, 30_000);
     assert!(ledger.sites().any(|(_, site)| site.is_drained()));
     assert_eq!(ledger.sets().get(&set).unwrap().state, SetState::Standby);
