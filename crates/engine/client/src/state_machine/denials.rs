@@ -32,7 +32,6 @@ impl ClientMachine {
             CheckoutVerdict::DeniedEverywhere => self.router.jitter(retry_delay_ms(&denial)),
             CheckoutVerdict::TryOtherNode | CheckoutVerdict::AvoidNode => 0,
         };
-        self.expect_returning_units(now_ms, key, &denial);
         let Some(session) = self.sessions.get_mut(&key) else { return };
         if verdict != CheckoutVerdict::DeniedEverywhere {
             session.denied_until.insert(rpc.node, now_ms + retry_delay_ms(&denial));
@@ -55,7 +54,8 @@ impl ClientMachine {
             }
             SessionStage::Asking(asking) if verdict == CheckoutVerdict::DeniedEverywhere => {
                 if (denial.is_shortage() || (asking.may_overtake_checkin && is_node_limit(&denial)))
-                    && let Some(at_ms) = self.returning_units.next_attempt_ms(now_ms, asking)
+                    && let Some(at_ms) =
+                        self.returning_units.next_attempt_ms(now_ms, asking, &denial)
                 {
                     asking.next_try_ms = at_ms;
                     asking.last_denial = Some(denial);

@@ -262,7 +262,6 @@ impl ClientMachine {
             return None;
         }
         self.asking_count += 1;
-        let overtaken = self.pending_checkin(&terms).filter(|_| terms.wait_ms == 0);
         let asking = AskingStage {
             request_id: self.new_request_id(),
             started_ms: now_ms,
@@ -274,8 +273,8 @@ impl ClientMachine {
             hedge: Hedge::NotSent,
             denied_by: Vec::new(),
             first_shortage_ms: None,
-            may_overtake_checkin: overtaken.is_some(),
-            overtaken,
+            expects_detour: false,
+            may_overtake_checkin: terms.wait_ms == 0 && self.may_overtake_checkin(&terms),
         };
         let key = self.add_session(Session::new(terms, SessionStage::Asking(asking)));
         self.tick(now_ms);

@@ -3,8 +3,9 @@
 //! repeats such a checkout.
 //!
 //! * A check-in at the client's first node frees its units where the next checkout goes. But they are
-//!   two requests, which may arrive in either order. One more attempt is enough.
+//!   two requests, which may arrive in either order. Another caller may take the units, whose own are on a detour.
 //! * At any other node, and after a move or a failure, the units take a detour through the leader.
+//! * When a node stops, its units are frozen for a moment.
 //!
 //! A checkout of other features can't need those units, so it is sent ahead of the check-in.
 
@@ -31,30 +32,10 @@ pub(super) struct ReturningUnits {
 }
 
 impl ClientMachine {
-    /// The newest call that has ended, if it is not checked in yet, and has one of these features.
-    pub(super) fn pending_checkin(&self, terms: &CheckoutTerms) -> Option<CheckoutKey> {
-        self.returning_units.last_ended.filter(|key| {
-            self.sessions.get(key).is_some_and(|ended| ended.terms.shares_feature_with(terms))
-        })
-    }
-
-    /// Units are on a detour if some are frozen, as for a moment at each stop of a node, or if an overtaken check-in is
-    /// still pending after a pause.
-    pub(super) fn expect_returning_units(
-        &mut self,
-        now_ms: u64,
-        key: CheckoutKey,
-        denial: &Denial,
-    ) {
-        let Some(&mut AskingStage { overtaken, first_shortage_ms, .. }) = self.asking_stage(key)
-        else {
-            return;
-        };
-        let is_checkin_late = first_shortage_ms.is_some()
-            && overtaken.is_some_and(|ended| self.sessions.contains_key(&ended));
-        if denial.is_shortage() && (denial.units_frozen > 0 || is_checkin_late) {
-            self.returning_units.expect_detour(now_ms);
-        }
+    /// Whether the newest call that has ended is not checked in yet, and has one of these features.
+    pub(super) fn may_overtake_checkin(&self, terms: &CheckoutTerms) -> bool {
+        let ended = self.returning_units.last_ended.and_then(|key| self.sessions.get(&key));
+        ended.is_some_and(|ended| ended.terms.shares_feature_with(terms))
     }
 
     /// If a lone checkout would wait behind a lone check-in whose units it can't need, takes its request.
@@ -99,12 +80,22 @@ impl ReturningUnits {
     }
 
     /// When to repeat a checkout that has found no free unit. That delays a denial by a second at most.
-    pub(super) fn next_attempt_ms(&self, now_ms: u64, asking: &mut AskingStage) -> Option<u64> {
+    pub(super) fn next_attempt_ms(
+        &self,
+        now_ms: u64,
+        asking: &mut AskingStage,
+        denial: &Denial,
+    ) -> Option<u64> {
         let first_denied_ms = *asking.first_shortage_ms.get_or_insert(now_ms);
         let may_have_overtaken = std::mem::take(&mut asking.may_overtake_checkin);
-        if now_ms < self.detour_until_ms.min(first_denied_ms + DETOUR_MS) {
-            return Some(now_ms + DETOUR_PAUSE_MS);
+        asking.expects_detour |=
+            denial.is_shortage() && (may_have_overtaken || denial.units_frozen > 0);
+        let is_detour = now_ms < self.detour_until_ms;
+        if may_have_overtaken && !is_detour {
+            return Some(now_ms + OVERTAKING_PAUSE_MS);
         }
-        may_have_overtaken.then_some(now_ms + OVERTAKING_PAUSE_MS)
+        let is_waiting =
+            (is_detour || asking.expects_detour) && now_ms < first_denied_ms + DETOUR_MS;
+        is_waiting.then_some(now_ms + DETOUR_PAUSE_MS)
     }
 }

@@ -89,8 +89,8 @@ pub(super) struct AskingStage {
     pub(super) first_shortage_ms: Option<u64>,
     /// A check-in was pending when the checkout began: see `returning_units.rs`.
     pub(super) may_overtake_checkin: bool,
-    /// The ended call of the same feature whose check-in was pending when this one began.
-    pub(super) overtaken: Option<super::CheckoutKey>,
+    /// It has met a shortage beside a pending check-in, or frozen units.
+    pub(super) expects_detour: bool,
 }
 
 /// The second request of the current attempt, which goes to another node: see `hedging.rs`.

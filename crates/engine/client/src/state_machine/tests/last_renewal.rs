@@ -75,28 +75,7 @@ fn a_checkout_that_overtakes_a_check_in_on_a_detour_is_repeated_for_a_short_time
 }
 
 #[test]
-fn a_checkout_that_began_beside_a_pending_check_in_is_repeated_once() {
-    let (mut machine, key) = machine_with_license(1);
-    machine.depart(2_000, key);
-    let checkin = only_call(&mut machine);
-    machine.checkout(2_000, checkout_request());
-    let first = only_call(&mut machine);
-    machine.on_call_ended(2_000, first.id, Ok(checkout_denied(Reason::Exhausted)));
-    machine.on_call_ended(2_001, checkin.id, Ok(accepted()));
-    machine.take_notices();
-    machine.tick(2_050);
-    let second = only_call(&mut machine);
-    machine.on_call_ended(2_050, second.id, Ok(checkout_denied(Reason::Exhausted)));
-    assert_matches!(machine.take_notices()[..], [ClientNotice::Refused { .. }]);
-
-    machine.checkout(2_050, checkout_request());
-    let later = only_call(&mut machine);
-    machine.on_call_ended(2_050, later.id, Ok(checkout_denied(Reason::Exhausted)));
-    assert_matches!(machine.take_notices()[..], [ClientNotice::Refused { .. }]);
-}
-
-#[test]
-fn a_checkout_is_repeated_for_a_short_time_while_a_check_in_is_late_or_units_are_frozen() {
+fn a_checkout_is_repeated_for_a_short_time_beside_a_pending_check_in_or_frozen_units() {
     for (units_frozen, attempts_ms) in
         [(0, &[2_000, 2_050, 2_300, 2_550, 2_800][..]), (1, &[2_000, 2_250, 2_500, 2_750])]
     {
