@@ -1,7 +1,7 @@
 //! Decides which lines a node logs about callers who went without a license, and calls that lost one.
 //!
 //! It takes the leader's verdicts, which all nodes get, and this node's own denials, in case no verdict
-//! comes. Equal calls of a minute share a line. A minute's lines are due [`SETTLE_MS`] after its end, and
+//! comes. Equal calls of a minute share a line. A minute's lines are due `SETTLE_MS` after its end, and
 //! a call that is decided later joins the next lines, with its own time.
 //!
 //! Clients have the names that their records have, so pseudonyms stay pseudonyms.
