@@ -59,7 +59,7 @@ pub use denials::{DenialBound, DenialChecker, RESUMPTION_MS};
 pub use disk::LoopDisk;
 pub use enrolled::{SOLD_UNITS, enroll, start_enrolled};
 pub use http::{fetch_metric, http_get, parse_metric};
-pub use leasehold_local_cluster::engines::{CallPattern, EngineGroup, Redialing};
+pub use leasehold_local_cluster::engines::{CallPattern, EngineGroup, RedialPolicy};
 pub use leasehold_local_cluster::layout::{NodeLayout, NodePorts};
 pub use leasehold_local_cluster::process::NodeProcess;
 pub use operator::vendor_key;

@@ -9,7 +9,7 @@ use leasehold_local_cluster::loads::{DenialsByLoad, LOAD_PERCENTS};
 use leasehold_local_cluster::use_log::{FailedCall, UseLog};
 
 use crate::cluster::Cluster;
-use leasehold_local_cluster::engines::{CallPattern, EngineGroup, Redialing};
+use leasehold_local_cluster::engines::{CallPattern, EngineGroup, RedialPolicy};
 
 /// What the cluster must be entitled to. With 100 units, a percent of load is one line.
 pub const LINE_UNITS: [(&str, u64); 3] =
@@ -26,7 +26,7 @@ const CALLS: [&[(&str, u64)]; 3] =
 pub fn add(engines: &mut EngineGroup, cluster: &mut Cluster) {
     let nodes = [1, 2, 3];
     let sites = nodes.map(|id| cluster.engine_config(&nodes, &format!("site-{id}")));
-    add_at(engines, &sites, Redialing::FirstCaller);
+    add_at(engines, &sites, RedialPolicy::FirstCaller);
 }
 
 /// The same for engines that the network can cut off together, as `party`.
@@ -36,11 +36,11 @@ pub async fn add_as(engines: &mut EngineGroup, cluster: &mut Cluster, party: u64
     for id in nodes {
         sites.push(cluster.engine_config_for_party(party, &nodes, &format!("site-{id}")).await);
     }
-    add_at(engines, &sites, Redialing::FirstCaller);
+    add_at(engines, &sites, RedialPolicy::FirstCaller);
 }
 
 /// `sites` has the configuration of an engine at each site.
-pub(crate) fn add_at(engines: &mut EngineGroup, sites: &[ClientConfig], redialing: Redialing) {
+pub(crate) fn add_at(engines: &mut EngineGroup, sites: &[ClientConfig], redialing: RedialPolicy) {
     for (index, config) in sites.iter().enumerate() {
         for (features, lines) in CALLS.into_iter().zip(LOAD_PERCENTS) {
             let at_site = (lines + index) / sites.len();

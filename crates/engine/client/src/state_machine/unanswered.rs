@@ -13,10 +13,10 @@ use super::{CHECKIN_TIMEOUT_MS, CheckoutKey, ClientMachine, RpcId};
 use crate::router::{NodeIndex, NodeState};
 
 /// The checkouts that one node has not answered.
-pub(super) type UnansweredCheckouts = BTreeMap<CheckoutKey, Unanswered>;
+pub(super) type UnansweredCheckouts = BTreeMap<CheckoutKey, UnansweredCheckout>;
 
 #[derive(Debug)]
-pub(super) struct Unanswered {
+pub(super) struct UnansweredCheckout {
     rpc: RpcId,
     noted_ms: u64,
     request_id: [u8; 16],
@@ -33,7 +33,8 @@ impl ClientMachine {
         rpc: RpcId,
     ) {
         let Some(&mut AskingStage { request_id, .. }) = self.asking_stage(key) else { return };
-        let unanswered = Unanswered { rpc, noted_ms: now_ms, request_id, kept_receipt: Vec::new() };
+        let unanswered =
+            UnansweredCheckout { rpc, noted_ms: now_ms, request_id, kept_receipt: Vec::new() };
         self.links[node].unanswered.insert(key, unanswered);
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use leasehold_client::ClientConfig;
 use leasehold_clock::Clock;
-use leasehold_local_cluster::engines::{Call, EngineGroup, Line, Redialing};
+use leasehold_local_cluster::engines::{Call, EngineGroup, Line, RedialPolicy};
 use leasehold_local_cluster::rng::SeededRng;
 
 use super::licenses::{WALK_IN_FEATURE, next_call_features, recognizers};
@@ -45,7 +45,7 @@ impl Engines {
         {
             let line = Line {
                 first_caller_after: Duration::from_millis(rng.below(FIRST_CALL_WINDOW_MS)),
-                redialing: Redialing::Never,
+                redialing: RedialPolicy::Never,
                 next_call: Box::new(move |rng| next_call(recognizer, rng)),
             };
             group.add_lines(&at_site[number / configs.len() % at_site.len()], [line])?;

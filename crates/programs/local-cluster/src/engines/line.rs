@@ -28,14 +28,14 @@ pub struct Call {
 
 pub struct Line {
     pub first_caller_after: Duration,
-    pub redialing: Redialing,
+    pub redialing: RedialPolicy,
     pub next_call: Box<dyn FnMut(&mut SeededRng) -> Call + Send>,
 }
 
 /// Which denied callers try again. The others give up, and their line stays idle for as long as the
 /// call would have lasted. So they arrive at the same rate during a fault, and each counts once.
 #[derive(Clone, Copy, Debug)]
-pub enum Redialing {
+pub enum RedialPolicy {
     EveryCaller,
     /// The first callers of all lines arrive together.
     FirstCaller,
@@ -65,7 +65,7 @@ pub(super) struct Caller {
 }
 
 impl CallPattern {
-    pub(super) fn line(self, redialing: Redialing) -> Line {
+    pub(super) fn line(self, redialing: RedialPolicy) -> Line {
         let (min_ms, max_ms) = self.duration_range_ms;
         let next_call = move |rng: &mut SeededRng| Call {
             features: self.features.to_vec(),
@@ -93,9 +93,9 @@ impl Line {
                 has_had_a_call = true;
             } else {
                 let redials = match self.redialing {
-                    Redialing::EveryCaller => true,
-                    Redialing::FirstCaller => !has_had_a_call,
-                    Redialing::Never => false,
+                    RedialPolicy::EveryCaller => true,
+                    RedialPolicy::FirstCaller => !has_had_a_call,
+                    RedialPolicy::Never => false,
                 };
                 caller.pause(if redials { RETRY_PAUSE } else { call.duration }).await;
             }

@@ -25,7 +25,7 @@ use crate::use_log::UseLog;
 
 pub use counts::{CallCounts, GrantedCheckout};
 use line::Caller;
-pub use line::{Call, CallPattern, Line, Redialing};
+pub use line::{Call, CallPattern, Line, RedialPolicy};
 
 /// A group of engines, with the record of their calls. Times are on [`Clock::Steady`].
 #[derive(Debug, Default)]
@@ -205,13 +205,18 @@ impl EngineGroup {
     /// Adds engines whose denied callers try again.
     pub fn add(&mut self, engines: usize, config: &ClientConfig, pattern: CallPattern) {
         for _ in 0..engines {
-            self.add_engine(config, pattern, Redialing::EveryCaller);
+            self.add_engine(config, pattern, RedialPolicy::EveryCaller);
         }
     }
 
     /// # Panics
     /// If the SDK rejects the configuration.
-    pub fn add_engine(&mut self, config: &ClientConfig, calls: CallPattern, redialing: Redialing) {
+    pub fn add_engine(
+        &mut self,
+        config: &ClientConfig,
+        calls: CallPattern,
+        redialing: RedialPolicy,
+    ) {
         let lines = (0..calls.concurrent_calls).map(|_| calls.line(redialing));
         self.add_lines(config, lines).expect("a valid configuration");
     }

@@ -13,7 +13,7 @@ use leasehold_local_cluster::use_log::UseLog;
 
 use super::ChaosRun;
 use crate::phone_lines::{self, LINE_COUNT};
-use leasehold_local_cluster::engines::{CallPattern, EngineGroup, Redialing};
+use leasehold_local_cluster::engines::{CallPattern, EngineGroup, RedialPolicy};
 
 /// The engines of the run. When the members change, other engines replace them.
 #[derive(Debug, Default)]
@@ -130,6 +130,6 @@ impl ChaosRun {
         old_engines.stop().await;
         // Old and new lines together would exceed their load. The new ones may begin during a
         // fault, where each retry would count as a caller.
-        phone_lines::add_at(&mut self.load.engines, &configs, Redialing::Never);
+        phone_lines::add_at(&mut self.load.engines, &configs, RedialPolicy::Never);
     }
 }

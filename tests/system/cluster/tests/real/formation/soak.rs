@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use leasehold_client::ClientConfig;
 use leasehold_cluster_tests::{
-    CallPattern, EngineGroup, Redialing, assert_none_lost, assert_not_over_issued,
+    CallPattern, EngineGroup, RedialPolicy, assert_none_lost, assert_not_over_issued,
     assert_not_over_issued_together, http_get, leasehold_program, memory_mib, vendor_key,
     vendor_keys, wait_for_started_calls, wait_until,
 };
@@ -64,8 +64,8 @@ async fn the_features_work_together_and_no_process_grows() {
         .map(|tenant| EngineGroup::trusting(vendor_keys()).with_tenant(tenant).with_usage());
     menu.add(ENGINES, &config, LONG_CALLS);
     menu.add(ENGINES, &config, SHORT_CALLS);
-    dialer.add_engine(&config, SCARCE_CALLS, Redialing::Never);
-    others.add_engine(&config, SCARCE_CALLS, Redialing::Never);
+    dialer.add_engine(&config, SCARCE_CALLS, RedialPolicy::Never);
+    others.add_engine(&config, SCARCE_CALLS, RedialPolicy::Never);
     let pids =
         [deployment.process(0).id(), deployment.process(1).id(), vendor.process().unwrap().id()];
     let began = Instant::now();

@@ -6,7 +6,7 @@ use leasehold_client::ClientConfig;
 use leasehold_clock::Clock;
 use leasehold_cluster_tests::phone_lines::LONG_CALL_MS;
 use leasehold_cluster_tests::{
-    CallPattern, Cluster, ClusterSettings, EngineGroup, NetworkMode, Redialing,
+    CallPattern, Cluster, ClusterSettings, EngineGroup, NetworkMode, RedialPolicy,
     assert_not_over_issued, enroll, fetch_metric, leasehold_program, run_admin, run_command,
     sleep_for, vendor_key, wait_for_running_calls, wait_until,
 };
@@ -192,7 +192,7 @@ impl Scene {
                 self.markers.add_engine(
                     config,
                     CallPattern { features, ..SHORT_CALLS },
-                    Redialing::Never,
+                    RedialPolicy::Never,
                 );
             }
         }

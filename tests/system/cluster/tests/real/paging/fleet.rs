@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
-use leasehold_cluster_tests::{Cluster, EngineGroup, Redialing, wait_for_started_calls};
+use leasehold_cluster_tests::{Cluster, EngineGroup, RedialPolicy, wait_for_started_calls};
 use leasehold_local_cluster::ca::{CertificateAuthority, CertificateSubject, ValidityPeriod};
 use leasehold_local_cluster::engines::{Call, Line};
 use leasehold_transport::{Identity, Role};
@@ -29,7 +29,7 @@ impl Fleet {
             let units = Arc::clone(&fleet.units_per_call);
             let line = Line {
                 first_caller_after: Duration::ZERO,
-                redialing: Redialing::Never,
+                redialing: RedialPolicy::Never,
                 next_call: Box::new(move |_| Call {
                     features: vec![(FEATURE, units.load(Ordering::Relaxed))],
                     duration: Duration::from_secs(5),

@@ -8,7 +8,8 @@ use std::time::Duration;
 use leasehold_client::ClientConfig;
 use leasehold_clock::Clock;
 use leasehold_cluster_tests::{
-    CallPattern, EngineGroup, Redialing, assert_not_over_issued, wait_for_running_calls, wait_until,
+    CallPattern, EngineGroup, RedialPolicy, assert_not_over_issued, wait_for_running_calls,
+    wait_until,
 };
 use leasehold_ledger::time::Timings;
 
@@ -67,7 +68,7 @@ impl Load {
                 self.markers.add_engine(
                     config,
                     CallPattern { features, ..SHORT_CALLS },
-                    Redialing::Never,
+                    RedialPolicy::Never,
                 );
             }
         }
