@@ -61,6 +61,8 @@ struct NodeScript {
     denial_reason: Option<i32>,
     /// The rule in these denials, or 0.
     denial_rule: i32,
+    /// The frozen units in these denials.
+    units_frozen: u64,
     /// The rule with which renewals, and replacements of expired checkouts, are denied.
     eviction_rule: Option<i32>,
     /// Requests of this kind, such as "renewals", are executed, but their responses are held back.
@@ -79,7 +81,8 @@ struct NodeScript {
 
 impl NodeScript {
     fn denial(&self) -> Option<v1::Denied> {
-        Some(v1::Denied { rule: self.denial_rule, ..sample_denial(self.denial_reason?) })
+        let (rule, units_frozen) = (self.denial_rule, self.units_frozen);
+        Some(v1::Denied { rule, units_frozen, ..sample_denial(self.denial_reason?) })
     }
 
     fn eviction(&self) -> Option<v1::Denied> {
@@ -141,6 +144,10 @@ impl ScriptedNode {
                     script.denial_reason = Some(reason);
                     script.denial_rule = rule;
                 });
+            }
+            ["has", units, "frozen"] => {
+                let units = units.parse()?;
+                script.send_modify(|script| script.units_frozen = units);
             }
             ["evicts", "as", rule] => {
                 let rule = parse_rule(rule)?;
@@ -296,7 +303,6 @@ fn sample_denial(reason: i32) -> v1::Denied {
         retry_after_ms: 250,
         feature: "asr.tier1".to_owned(),
         units_in_use: 7,
-        units_frozen: 3,
         units_entitled: 10,
         ..Default::default()
     }
