@@ -202,18 +202,6 @@ pub fn format_enum_name(name: &str, prefix: &str) -> String {
     name.trim_start_matches(prefix).to_lowercase().replace('_', " ")
 }
 
-/// A message of the API as a sentence, with a capital letter, and a full stop unless it asks.
-#[must_use]
-pub fn to_sentence(text: &str) -> String {
-    if text.is_empty() {
-        return String::new();
-    }
-    let mut letters = text.trim_end_matches('.').chars();
-    let first: String = letters.next().into_iter().flat_map(char::to_uppercase).collect();
-    let full_stop = if text.ends_with('?') { "" } else { "." };
-    format!("{first}{}{full_stop}", letters.as_str())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -224,12 +212,6 @@ mod tests {
         assert_eq!(wrapped, "- Run\n  `leasehold status --details`\n  at east-1 or\n  west-1.\n");
         assert_eq!(wrap("ab cd ef", 5, "", ""), "ab cd\nef\n");
         assert_eq!(wrap("", 5, "- ", "  "), "");
-    }
-
-    #[test]
-    fn a_sentence_ends_with_one_mark() {
-        let sentences = ["it is down", "it is down.", "is it down?", ""].map(to_sentence);
-        assert_eq!(sentences, ["It is down.", "It is down.", "Is it down?", ""]);
     }
 
     #[test]

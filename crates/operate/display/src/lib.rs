@@ -36,6 +36,7 @@ pub use format::*;
 pub use history::*;
 pub use holders::*;
 pub use isolation::*;
+pub use leasehold_pages::to_sentence;
 pub use operations::*;
 pub use policy::*;
 pub use preview::*;

@@ -35,6 +35,8 @@ pub struct FeatureAvailability {
     pub on_standby: u64,
     /// The part of `entitled` that active backup sets add.
     pub from_backup_sets: u64,
+    /// The part of `in_use` that is outside `entitled`: its sets grant nothing new, but their calls still run.
+    pub in_use_on_closed_sets: u64,
     /// The part of `entitled` that is not bought, but billed by use.
     pub from_burst_sets: u64,
 }
@@ -101,8 +103,10 @@ impl FeatureAvailability {
                 self.free += free;
                 self.free_reserved = self.free_reserved.saturating_add(pool.free_reserved);
             }
-            (0, _) => self.on_standby += pool.entitled,
-            _ => {}
+            (withheld_reason, _) => {
+                self.in_use_on_closed_sets = self.in_use_on_closed_sets.saturating_add(pool.in_use);
+                self.on_standby += if withheld_reason == 0 { pool.entitled } else { 0 };
+            }
         }
     }
 
@@ -138,5 +142,18 @@ mod tests {
         assert_eq!((feature.in_use, feature.held_back, feature.free), (1, 3, 1));
         let ended = FeatureAvailability { has_ended: true, ..Default::default() };
         assert!(ended.scarcity() < feature.scarcity());
+    }
+
+    #[test]
+    fn calls_on_a_backup_set_that_has_ended_take_no_free_unit() {
+        let pool = |state: v1::SetState, in_use| v1::PoolStatus {
+            entitled: 6,
+            in_use,
+            state: state.into(),
+            ..Default::default()
+        };
+        let pools = [&pool(v1::SetState::Active, 4), &pool(v1::SetState::Draining, 2)];
+        let it = FeatureAvailability::from_pools(&pools, &v1::StatusResponse::default());
+        assert_eq!((it.entitled, it.in_use, it.free, it.in_use_on_closed_sets), (6, 6, 2, 2));
     }
 }

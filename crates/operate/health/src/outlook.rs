@@ -73,6 +73,12 @@ pub fn stop_verdict(
     let obstacle = harm_of_planned_stop(response).map(|harm| harm.to_string());
     let obstacle = obstacle.or_else(|| (!response.complete).then(|| unchecked.to_owned()));
     let (grade, sentence) = match (obstacle, lacking(response, |loss| loss.uncovered)) {
+        (Some(obstacle), _) if response.is_silent => (
+            Grade::Bad,
+            format!(
+                "No answer from {stopped}. If it is down, start it. If it is only cut off, don't stop it: {obstacle}."
+            ),
+        ),
         (Some(obstacle), _) => {
             let names = format_list(response.stopping_nodes.iter().copied().map(node_name));
             let others = match response.stopping_nodes.len() {
@@ -146,5 +152,12 @@ mod tests {
                 "{response:?}"
             );
         }
+    }
+
+    #[test]
+    fn the_verdict_on_a_site_that_does_not_answer_begins_with_that() {
+        let response = v1::WhatIfResponse { is_silent: true, ..Default::default() };
+        let sentence = stop_verdict("site east", &response, |id| id.to_string()).sentence;
+        assert!(sentence.starts_with("No answer from site east. If it is down"), "{sentence}");
     }
 }

@@ -12,5 +12,5 @@ pub use query::{PageQuery, build_url, relative};
 pub use view::{
     Block, Button, Cell, Column, ConcernView, Form, FormField, Headline, HtmlDocument, Icon, Input,
     LiveFragment, LiveUpdates, MenuGroup, Page, PageFrame, Prose, ROWS_PER_PAGE, Section, Table,
-    Tone, chart, incident, map, matrix,
+    Tone, chart, incident, map, matrix, to_sentence,
 };

@@ -207,6 +207,9 @@ impl FailoverService {
         self.context.consensus.read_copy(|replica| {
             let ledger = &replica.ledger;
             require_known(ledger, lost)?;
+            let own_votes = voters.0.iter().filter(|(node, _)| lost.contains(ledger, **node));
+            let answers = own_votes.map(|(node, is_up)| *is_up || stopping.contains(node));
+            let is_silent = answers.max() == Some(false);
             stopping.retain(|node| !lost.contains(ledger, *node));
             // Without these reports, the answer is not complete until the nodes' leases have ended.
             reports.retain(|node, _| {
@@ -216,6 +219,7 @@ impl FailoverService {
             Ok(v1::WhatIfResponse {
                 stopping_nodes: stopping.iter().map(|node| node.0).collect(),
                 waiting_features: what_if::waiting_features(replica, lost, &response.losses),
+                is_silent,
                 ..response
             })
         })

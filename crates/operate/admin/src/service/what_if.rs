@@ -93,6 +93,7 @@ pub(crate) fn what_if(
         lost_features: lost_features.into_iter().map(ToString::to_string).collect(),
         stopping_nodes: Vec::new(),
         waiting_features: Vec::new(),
+        is_silent: false,
         has_autonomy: !scenario.autonomous_sets().is_empty(),
     })
 }

@@ -90,7 +90,11 @@ pub(super) fn unit_cells(context: &PageContext, units: &FeatureAvailability) -> 
     let free = reported(units.free).with_tone(tone);
     [
         entitled,
-        reported(units.in_use),
+        with_note(
+            reported(units.in_use),
+            units.in_use_on_closed_sets,
+            "from sets that grant no more",
+        ),
         with_note(free, units.free_reserved.min(units.free), "reserved"),
     ]
 }

@@ -18,7 +18,7 @@ use base64::engine::general_purpose::STANDARD;
 use chart::Chart;
 use jiff::Timestamp;
 pub use menu::{Icon, MenuGroup};
-pub use prose::Prose;
+pub use prose::{Prose, to_sentence};
 pub use table::{Column, ROWS_PER_PAGE, Table};
 
 #[derive(Debug, Default)]

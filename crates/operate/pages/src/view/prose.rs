@@ -41,6 +41,23 @@ impl<'a> Prose<'a> {
     }
 }
 
+/// A message as a sentence, with a capital letter, and a full stop unless it asks. A name at its start, such as
+/// `asr.tier1` or `east-1`, keeps its case.
+#[must_use]
+pub fn to_sentence(message: &str) -> String {
+    let mut text = message.trim().trim_end_matches('.').to_owned();
+    let mut first_word = text.chars().take_while(|letter| *letter != ' ');
+    if !first_word.any(|letter| letter.is_ascii_digit() || "._".contains(letter))
+        && let Some(first) = text.get_mut(..1)
+    {
+        first.make_ascii_uppercase();
+    }
+    if !text.is_empty() && !text.ends_with('?') {
+        text.push('.');
+    }
+    text
+}
+
 /// The position, text and value of the first time.
 fn find_time(text: &str) -> Option<(usize, &str, Timestamp)> {
     const LENGTHS: [usize; 2] =
@@ -64,6 +81,13 @@ mod tests {
             let html = Prose::new(&format!("20 é at {time}, `{time}`")).to_string();
             assert_eq!(html, format!("20 é at {marked}, <code>{time}</code>"));
         }
+    }
+
+    #[test]
+    fn a_sentence_keeps_the_case_of_a_name_at_its_start() {
+        let sentences = ["no unit is free.", "tts.chris ends", "east-1 is down", "is it?", ""];
+        let expected = ["No unit is free.", "tts.chris ends.", "east-1 is down.", "Is it?", ""];
+        assert_eq!(sentences.map(to_sentence), expected);
     }
 
     #[test]

@@ -55,13 +55,15 @@ impl Operator {
         let incidents = status["needs_you"].as_array().unwrap().iter();
         let mut problems =
             incidents.flat_map(|it| [it].into_iter().chain(it["details"].as_array().unwrap()));
-        let problem = problems.find(|it| it["text"].as_str().unwrap().contains(words))?;
+        let problem =
+            problems.find(|it| format!("{} {}", it["text"], it["advice"]).contains(words))?;
         let quoted = problem["advice"].as_str().unwrap().split('`');
         let listed = problem["commands"].as_array().unwrap().iter().map(|it| it.as_str().unwrap());
         Some(
             quoted
                 .chain(listed)
-                .filter_map(|it| Some(it.strip_prefix("leasehold ")?.to_owned()))
+                .filter_map(|it| it.strip_prefix("leasehold ")?.split(" #").next())
+                .map(|it| it.trim().to_owned())
                 .collect(),
         )
     }
@@ -71,6 +73,8 @@ impl Operator {
         let mut commands = wait_until(words, TIMEOUT, async || self.advice(words).await).await;
         commands.retain(|command| command.contains(part));
         assert!(!commands.is_empty(), "{words}: no command has `{part}`");
+        // The advice and its list of commands may name a node in two ways.
+        commands.dedup_by(|later, _| later.starts_with("node fence"));
         for command in commands.iter().map(|command| command.replace("SITE", site)) {
             // The end of a fence takes nothing from anybody, and has no preview.
             if !command.starts_with("node unfence") {
@@ -121,4 +125,37 @@ async fn the_advice_for_a_half_made_failover_and_to_decline_one_ends_its_problem
     let mut operator = Operator::start(2, sets("main", "site-1")).await;
     operator.run("set place main --home site-1 --autonomy unlimited --reason test").await;
     operator.follow("can't start if site", "set place", "").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_advice_for_an_uncovered_autonomy_and_a_manual_backup_set_ends_its_problem() {
+    let mut operator = Operator::start(3, sets("main", "site-3")).await;
+    operator.run("set place main --autonomy 15m --reason test").await;
+    operator.follow("can't replace all of cpa", "set place", "").await;
+
+    operator.run("set place spare --activate manual --reason test").await;
+    operator.cluster.kill_9(3);
+    operator.follow("waits for you to activate it", "failover activate", "").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_advice_for_the_units_that_a_dead_node_keeps_ends_its_problem() {
+    let scenes = [
+        ("15m", "is down or isolated, and holds", "--powered-off"),
+        ("unlimited", "without a time limit", "--gone"),
+    ];
+    let scenes = scenes.map(async |(autonomy, words, option)| {
+        let mut sets = sets("main", "any");
+        sets.push(production_set("third", None, [("cpa", 20)]).unwrap());
+        let mut operator = Operator::start(3, sets).await;
+        let place = "set place third --home site-3 --away idle --reason test";
+        operator.run(&format!("{place} --autonomy {autonomy}")).await;
+        wait_until("node 3 holds its set", TIMEOUT, async || {
+            (operator.cluster.units_allocated(1, 3).await >= 20).then_some(())
+        })
+        .await;
+        operator.cluster.kill_9(3);
+        operator.follow(words, option, "").await;
+    });
+    futures::future::join_all(scenes).await;
 }

@@ -9,10 +9,10 @@ use leasehold_office::store::search::{self, ContractEnd, EventScope, FEW_DAYS_LE
 use leasehold_office::store::{Connection, tokens, unknown_clusters};
 use leasehold_office::text::join;
 use leasehold_pages::Column::{Number, Text};
-use leasehold_pages::{Block, Cell, Page, Section, Table, Tone};
+use leasehold_pages::{Block, Cell, Page, Section, Table, Tone, to_sentence};
 use leasehold_types::entitlement::calendar::UnitCalendar;
 
-use super::cells::{count_cell, installation_cell, sentence, text_cell, time_cell};
+use super::cells::{count_cell, installation_cell, text_cell, time_cell};
 use super::customers::search_form;
 use super::statements;
 use super::visit::Visit;
@@ -82,7 +82,7 @@ async fn tokens_section(snapshot: &mut Connection) -> anyhow::Result<Option<Sect
     let all = tokens::list(snapshot).await?;
     let due = all.iter().filter_map(|token| due_notice(token, now_s()));
     let blocks: Vec<_> =
-        due.map(|due| Block::notice(Tone::Warn, sentence(&due.notice.to_string()))).collect();
+        due.map(|due| Block::notice(Tone::Warn, to_sentence(&due.notice.to_string()))).collect();
     Ok((!blocks.is_empty()).then(|| Section::new("Tokens that expire", blocks)))
 }
 
@@ -123,7 +123,7 @@ pub(super) async fn events_table(
         [
             time_cell(event.happened_at),
             text_cell(&event.actor),
-            Cell::from(sentence(&event.summary)).with_tone(tone),
+            Cell::from(to_sentence(&event.summary)).with_tone(tone),
             event.installation.as_ref().map(installation_cell).into(),
         ]
     });

@@ -52,13 +52,3 @@ pub(super) fn time_cell(unix_s: i64) -> Cell {
 pub(super) fn count_cell(count: i64) -> Cell {
     Cell::with_sort_key(count.to_string(), count.abs_diff(i64::MIN))
 }
-
-/// Turns a message into a sentence. A name at its start, such as `asr.tier1`, keeps its case.
-pub(super) fn sentence(message: &str) -> String {
-    let mut text = format!("{}.", message.trim().trim_end_matches('.'));
-    let first_word = text.split(' ').next().unwrap_or_default();
-    if first_word.bytes().all(|byte| byte.is_ascii_lowercase()) {
-        text[..1].make_ascii_uppercase();
-    }
-    text
-}

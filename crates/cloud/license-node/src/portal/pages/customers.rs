@@ -6,9 +6,9 @@ use leasehold_office::store::sales::CustomerKey;
 use leasehold_office::store::search::{self, OffsetPage, SearchHit};
 use leasehold_office::text::escape_unprintable;
 use leasehold_pages::Column::{Number, Text};
-use leasehold_pages::{Block, Cell, Form, Input, Page, Section, Table, Tone};
+use leasehold_pages::{Block, Cell, Form, Input, Page, Section, Table, Tone, to_sentence};
 
-use super::cells::{count_cell, customer_url, installation_url, sentence, text_cell};
+use super::cells::{count_cell, customer_url, installation_url, text_cell};
 use super::visit::{Answer, StoredField, Visit, rename_field};
 
 pub(super) fn search_form(visit: &Visit) -> Block {
@@ -44,7 +44,7 @@ pub(super) async fn search_page(visit: &Visit) -> anyhow::Result<Page> {
 pub(super) async fn customer_page(visit: &Visit) -> anyhow::Result<Page> {
     let customer = visit.office.customer(visit.id()?).await?;
     let warning = visit.office.duplicate_warning(&customer.name).await?;
-    let warning = warning.map(|text| Block::notice(Tone::Warn, sentence(&text)));
+    let warning = warning.map(|text| Block::notice(Tone::Warn, to_sentence(&text)));
     let mut snapshot = visit.office.store.read().await?;
     let hits =
         search::of_customer(&mut snapshot, customer.id, visit.offset("installations")).await?;

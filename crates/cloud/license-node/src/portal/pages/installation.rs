@@ -8,14 +8,13 @@ use leasehold_office::store::sales::{self, Order};
 use leasehold_office::store::search::EventScope;
 use leasehold_office::text::join;
 use leasehold_pages::Column::{Number, Text};
-use leasehold_pages::{Block, Cell, ConcernView, Input, Page, Section, Table, Tone};
+use leasehold_pages::{Block, Cell, ConcernView, Input, Page, Section, Table, Tone, to_sentence};
 use leasehold_types::entitlement::calendar::ContractPhase;
 use leasehold_types::entitlement::{LicenseSet, UNLIMITED_AUTONOMY_S};
 
 use super::attention::{days_left_cell, events_table};
 use super::cells::{
-    count_cell, customer_url, installation_title, installation_url, sentence, task_page, text_cell,
-    time_cell,
+    count_cell, customer_url, installation_title, installation_url, task_page, text_cell, time_cell,
 };
 use super::visit::{Answer, StoredField, Visit};
 use super::{codes, support, usage};
@@ -90,7 +89,7 @@ fn problems(overview: &InstallationOverview) -> Block {
             Urgency::Risk => Tone::Warn,
             Urgency::Reminder => Tone::Plain,
         };
-        ConcernView::new(tone, sentence(text), "")
+        ConcernView::new(tone, to_sentence(text), "")
     });
     Block::Concerns(concerns.collect())
 }

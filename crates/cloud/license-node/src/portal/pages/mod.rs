@@ -37,11 +37,11 @@ use leasehold_office::store::{is_unavailable, with_deadline};
 use leasehold_pages::http::{self, MAX_QUERY_BYTES};
 use leasehold_pages::{
     Block, HtmlDocument, Icon, LiveFragment, MenuGroup, Page, PageFrame, PageQuery, Section, Tone,
+    to_sentence,
 };
 use leasehold_types::limits::ENTITLEMENT_BYTES_MAX;
 use leasehold_types::names::ClientId;
 
-use self::cells::sentence;
 use self::statements::StatementLoader;
 use self::visit::{Answer, NONCE_FIELD, Visit, submission};
 use super::Portal;
@@ -197,7 +197,7 @@ impl PageServer {
 
 /// Shows the reason at the top of the page, and at its field.
 fn show_rejection(visit: &Visit, mut page: Page, rejection: &Rejection) -> Answer {
-    let message = sentence(&rejection.message);
+    let message = to_sentence(&rejection.message);
     let text = match page.mark_field(&rejection.field, &message) {
         Some(label) => {
             format!("Check “{label}”. {}", message.lines().next().unwrap_or_default())
@@ -252,7 +252,7 @@ fn render_error(error: &anyhow::Error, visit: Option<&Visit>) -> Response {
     } else if let Some(rejection) = error.downcast_ref::<Rejection>() {
         (
             status_of(rejection),
-            sentence(&format!("field {}: {}", rejection.field, rejection.message)),
+            to_sentence(&format!("field {}: {}", rejection.field, rejection.message)),
         )
     } else if is_unavailable(error) {
         let what = "The database can't be reached. Reload this page in a few seconds.";

@@ -14,10 +14,11 @@ use leasehold_office::store::sales::{self, Installation};
 use leasehold_pages::Column::Text;
 use leasehold_pages::{
     Block, Button, Cell, ConcernView, FormField, Input, Page, Section, Table, Tone, build_url,
+    to_sentence,
 };
 use leasehold_types::entitlement::LicenseSet;
 
-use super::cells::{back_button, installation_title, sentence, task_page};
+use super::cells::{back_button, installation_title, task_page};
 use super::installation::sets_table;
 use super::order_forms::{OrderKind, locate_rejection, sets_file};
 use super::visit::{Answer, Visit};
@@ -120,7 +121,7 @@ fn preview_page(
             PreviewLine::Change(text) => (Tone::Plain, text),
             PreviewLine::Loss(text) | PreviewLine::Warning(text) => (Tone::Warn, text),
         };
-        Some(ConcernView::new(tone, sentence(text), ""))
+        Some(ConcernView::new(tone, to_sentence(text), ""))
     });
     let typed = visit.fields.fields_except(&["token", "accept_losses"]);
     let form = |step: (&str, &str), fields, submit: &str| {

@@ -16,10 +16,9 @@ use leasehold_office::operations::submission::Submission;
 use leasehold_office::store::people::{self, Person, SignInKind};
 use leasehold_office::store::suspension;
 use leasehold_office::text::quoted;
-use leasehold_pages::{Block, Form, Page, Section, http};
+use leasehold_pages::{Block, Form, Page, Section, http, to_sentence};
 use leasehold_transport::{PeerInfo, TrustedProxies};
 
-use super::cells::sentence;
 use super::visit::{Answer, NONCE_FIELD, Visit, submission};
 use super::{PageServer, Refusal, read_fields, refuse, render};
 
@@ -48,7 +47,7 @@ impl PageServer {
         head: &Parts,
     ) -> anyhow::Result<(Person, Option<String>)> {
         if suspension::is_suspended(&mut *self.portal.store.read().await?).await? {
-            return Err(refuse(StatusCode::SERVICE_UNAVAILABLE, sentence(suspension::NOTICE)));
+            return Err(refuse(StatusCode::SERVICE_UNAVAILABLE, to_sentence(suspension::NOTICE)));
         }
         if let Some(name) = self.name_from_proxy(head)? {
             let person = people::find(&mut *self.portal.store.read().await?, &name).await?;
@@ -127,7 +126,7 @@ impl PageServer {
         let Some(header) = identity_header else { return Ok(None) };
         TrustedProxies::from_addresses(identity_proxy)
             .header(peer(head)?.address.ip(), &head.headers, header)
-            .map_err(|error| refuse(StatusCode::FORBIDDEN, sentence(&error.to_string())))
+            .map_err(|error| refuse(StatusCode::FORBIDDEN, to_sentence(&error.to_string())))
     }
 
     async fn find_sign_in(&self, kind: SignInKind, secret: &str) -> anyhow::Result<Option<Person>> {

@@ -17,11 +17,11 @@ use leasehold_office::text::{join, quoted};
 use leasehold_pages::Column::{self, Number, Text};
 use leasehold_pages::{
     Block, Button, Cell, ConcernView, Form, FormField, Input, Page, ROWS_PER_PAGE, Section, Table,
-    Tone, build_url,
+    Tone, build_url, to_sentence,
 };
 use tokio::sync::Mutex;
 
-use super::cells::{count_cell, installation_url, sentence, text_cell, time_cell};
+use super::cells::{count_cell, installation_url, text_cell, time_cell};
 use super::usage::previous_month;
 use super::visit::{Answer, Visit};
 
@@ -231,7 +231,7 @@ fn closing_blocks(visit: &Visit, statement: &Statement) -> anyhow::Result<Vec<Bl
     let mut blocks = Vec::new();
     let mut fields = vec![consent("final", "I know that a closed statement never changes")];
     if statement.previous.is_none() {
-        blocks.push(Block::notice(Tone::Warn, sentence(&first_month_warning(month))));
+        blocks.push(Block::notice(Tone::Warn, to_sentence(&first_month_warning(month))));
         fields.push(consent("first", &format!("{month} is the first month that we bill")));
     }
     let fingerprint = statement.fingerprint()?;
@@ -358,7 +358,7 @@ fn undelivered_section(visit: &Visit, statement: &Statement) -> Option<Section> 
     };
     let headers = [Text("Installation"), Text("Set"), Text("Feature"), Text("Days")];
     let table = paged_table(visit, "undelivered", &headers, &rows, cells);
-    let note = Block::notice(Tone::Warn, sentence(UNDELIVERED_NOTE));
+    let note = Block::notice(Tone::Warn, to_sentence(UNDELIVERED_NOTE));
     (!rows.is_empty()).then(|| Section::new("Check for a credit", [note, Block::Table(table)]))
 }
 

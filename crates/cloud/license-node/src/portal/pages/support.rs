@@ -7,9 +7,9 @@ use leasehold_office::exchange::{ExchangeResult, ReportHandler, ReportRejected};
 use leasehold_office::operations::clusters::flags_fingerprint;
 use leasehold_office::store::clusters::{self, VIA_FILE};
 use leasehold_office::store::{flags, key_sets, sales};
-use leasehold_pages::{Block, Button, FormField, Input, Page, Section, Tone};
+use leasehold_pages::{Block, Button, FormField, Input, Page, Section, Tone, to_sentence};
 
-use super::cells::{installation_url, sentence, task_page};
+use super::cells::{installation_url, task_page};
 use super::visit::{Answer, Visit, invalid};
 
 pub(super) const REPORT_FIELD: &str = "report";
@@ -84,7 +84,7 @@ pub(super) async fn flags_page(visit: &Visit) -> anyhow::Result<Page> {
     let mut blocks = Vec::new();
     for flag in flags::of_cluster(&mut snapshot, cluster.id).await? {
         let notice = Notice::FlagRaised { cluster: AsText(cluster.id), flag };
-        blocks.push(Block::notice(Tone::Warn, sentence(&notice.to_string())));
+        blocks.push(Block::notice(Tone::Warn, to_sentence(&notice.to_string())));
     }
     if blocks.is_empty() {
         blocks.push(Block::text("The cluster has no flags."));
