@@ -16,7 +16,7 @@ pub(super) fn collect(ledger: &Ledger) -> impl Iterator<Item = Problem> {
             "set {set} has an autonomy of 15 minutes that nobody has asked for, so a dead node's calls can't take \
              their units along"
         );
-        let advice = format!("Run `leasehold set place {set} --autonomy 0 --reason TEXT`, or keep it with `--autonomy 15m`");
+        let advice = format!("Run `leasehold set place {set} --autonomy 0s --reason TEXT`, or keep it with `--autonomy 15m`");
         Problem::new(Kind::SetNotPlaced, cause, advice).of_set(set)
     });
     let delayed = ledger.sets().iter().filter_map(|(set, _)| {
@@ -68,7 +68,7 @@ fn uncovered_autonomy(ledger: &Ledger, name: &SetName, set: &SetRecord) -> Optio
         format_duration(set.autonomy_ms)
     );
     let advice = format!(
-        "Ask the vendor for backup units, or run `leasehold set place {name} --autonomy 0 --reason TEXT`"
+        "Ask the vendor for backup units, or run `leasehold set place {name} --autonomy 0s --reason TEXT`"
     );
     Some(Problem::new(Kind::SetNotPlaced, cause, advice).of_set(name))
 }

@@ -146,12 +146,12 @@ async fn the_advice_for_the_units_that_a_dead_node_keeps_ends_its_problem() {
     ];
     let scenes = scenes.map(async |(autonomy, words, option)| {
         let mut sets = sets("main", "any");
-        sets.push(production_set("third", None, [("cpa", 20)]).unwrap());
+        sets.push(production_set("third", None, [("tts", 100)]).unwrap());
         let mut operator = Operator::start(3, sets).await;
         let place = "set place third --home site-3 --away idle --reason test";
         operator.run(&format!("{place} --autonomy {autonomy}")).await;
         wait_until("node 3 holds its set", TIMEOUT, async || {
-            (operator.cluster.units_allocated(1, 3).await >= 20).then_some(())
+            (operator.cluster.units_allocated(1, 3).await >= 100).then_some(())
         })
         .await;
         operator.cluster.kill_9(3);
