@@ -5,10 +5,12 @@ use leasehold_grantor::message::{CheckoutItem, EngineUsage};
 use leasehold_grantor::{Bearer, Grantor};
 use leasehold_leader::allocator::Allocator;
 use leasehold_leader::allocator::message::{HeartbeatRequest, OpenLeaseRequest};
-use leasehold_ledger::id::{NodeId, ProcessId, RequestId};
+use leasehold_ledger::Replica;
+use leasehold_ledger::id::{NodeId, PoolId, RequestId};
 use leasehold_ledger::time::Now;
-use leasehold_ledger::{Checkpoint, Replica};
-use leasehold_messages::{LedgerOperation, PeerRequest, ResponseTicket};
+use leasehold_messages::{LedgerOperation, PeerRequest, PeerResponse, Recall, ResponseTicket};
+
+use crate::{ClusterProcess, ProcessIndex};
 
 /// One item of an engine's request.
 #[derive(Clone, Debug)]
@@ -40,11 +42,19 @@ pub enum EngineRequest {
     },
 }
 
-/// A grantor's request, with what its node adds.
+/// Matches a response to the request of a process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PeerRpc {
+    pub sender: ProcessIndex,
+    pub id: u64,
+}
+
+/// The request of a state machine, with what its node adds.
 #[derive(Clone, Debug)]
 pub enum NodeRequest {
     ToLeader(LeaderRequest),
     ToGrantor(NodeId, GrantorRequest),
+    Recall(NodeId, Vec<Recall>),
 }
 
 #[derive(Clone, Debug)]
@@ -60,13 +70,12 @@ pub enum GrantorRequest {
     Checkin { receipt: Vec<u8> },
 }
 
-/// What a node says about itself in its requests.
-pub struct RequestSender<'a> {
-    pub node: NodeId,
-    pub process: ProcessId,
-    pub ended_processes: &'a [ProcessId],
-    pub grantor: Option<&'a Grantor>,
-    pub applied: Option<Checkpoint>,
+#[derive(Clone, Debug)]
+pub enum NodeResponse {
+    ToGrantor(Box<PeerResponse>),
+    /// How many units of each pool the node returns after a recall.
+    Recalled(Vec<(PoolId, u64)>),
+    TimedOut,
 }
 
 impl EngineRequest {
@@ -105,29 +114,31 @@ impl EngineRequest {
 }
 
 impl NodeRequest {
-    #[must_use]
-    pub fn new(sender: &RequestSender<'_>, request: PeerRequest) -> Self {
-        let RequestSender { node, process, applied, .. } = *sender;
+    pub fn is_hand_over(&self) -> bool {
+        matches!(self, Self::ToGrantor(_, GrantorRequest::HandOver { .. }))
+    }
+
+    /// The driver has the log, so it adds to a heartbeat how much of that the node has applied.
+    pub(crate) fn new(sender: &ClusterProcess, request: PeerRequest) -> Self {
+        let node = sender.node;
         Self::ToLeader(match request {
             PeerRequest::OpenLease { after } => LeaderRequest::Open(OpenLeaseRequest {
                 node,
-                process,
+                process: sender.id,
                 after,
-                ended_processes: sender.ended_processes.to_vec(),
-                has_surrendered: sender.grantor.is_some_and(Grantor::has_surrendered),
+                ended_processes: sender.ended_predecessors.clone(),
+                has_surrendered: sender.grantor.has_surrendered(),
             }),
             PeerRequest::Heartbeat { epoch, seq, last_answered_seq, since, report } => {
-                let report = *report;
-                let heartbeat = HeartbeatRequest {
+                LeaderRequest::Heartbeat(Box::new(HeartbeatRequest {
                     node,
                     epoch,
                     seq,
                     last_answered_seq,
                     since,
-                    applied,
-                    report,
-                };
-                LeaderRequest::Heartbeat(Box::new(heartbeat))
+                    applied: None,
+                    report: *report,
+                }))
             }
             PeerRequest::Operate(operation) => LeaderRequest::Operate { node, operation },
             PeerRequest::HandOver { from, receipt, .. } => {
@@ -159,10 +170,27 @@ impl LeaderRequest {
 }
 
 impl GrantorRequest {
-    pub fn deliver(self, grantor: &mut Grantor, now: Now, ticket: ResponseTicket) {
+    pub(crate) fn deliver(self, grantor: &mut Grantor, now: Now, ticket: ResponseTicket) {
         match self {
             Self::HandOver { receipt, to } => grantor.handle_hand_over(now, &receipt, to, ticket),
             Self::Checkin { receipt } => grantor.handle_forwarded_checkin(now, &receipt, ticket),
         }
+    }
+}
+
+impl NodeResponse {
+    pub(crate) fn for_grantor(self) -> PeerResponse {
+        if let Self::ToGrantor(response) = self { *response } else { PeerResponse::NoResponse }
+    }
+
+    /// `None`: the node did not respond.
+    pub(crate) fn returning(&self) -> Option<&[(PoolId, u64)]> {
+        if let Self::Recalled(returning) = self { Some(returning) } else { None }
+    }
+}
+
+impl From<PeerResponse> for NodeResponse {
+    fn from(response: PeerResponse) -> Self {
+        Self::ToGrantor(Box::new(response))
     }
 }

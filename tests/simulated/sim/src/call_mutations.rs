@@ -25,7 +25,7 @@ impl SimWorld {
             (
                 Some(Mutation::SlowMoveStartsOver),
                 GrantorEffect::SendRequest(PeerRequest::HandOver { .. }),
-            ) if self.processes[process].operated_at != self.now => return None,
+            ) if self.observed[process].operated_at != self.now => return None,
             _ => {}
         }
         Some(effect)
@@ -40,7 +40,7 @@ impl SimWorld {
     /// If a checkout has expired while its missing lines were on their way, renews it with those alone.
     fn shrink_late_return(&mut self, process: ProcessIndex, effect: &mut GrantorEffect) {
         let GrantorEffect::Answer { ticket, answer } = effect else { return };
-        let presented = &self.processes[process].requests[ticket].receipt;
+        let presented = &self.observed[process].requests[ticket].receipt;
         let bytes = match &*answer {
             GrantorResponse::Granted { receipt, .. } => receipt,
             GrantorResponse::Renewed { receipt, .. } => receipt.as_ref().unwrap_or(presented),
@@ -52,8 +52,8 @@ impl SimWorld {
         };
         let Ok(receipt) = self.receipt_keys.open(bytes) else { return };
         let now = self.clock_of(process).steady;
-        let state = &mut self.processes[process];
-        let waited_ms = (self.now - state.requests[ticket].received_at) / MS;
+        let state = &mut self.observed[process];
+        let waited_ms = (self.cluster.now - state.requests[ticket].received_at) / MS;
         let earlier = state.last_receipts.insert(receipt.checkout, (now, receipt.clone()));
         let Some((renewed_at, earlier)) = earlier else { return };
         let timings = state.catalog.timings;

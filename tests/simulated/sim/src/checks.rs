@@ -114,11 +114,11 @@ impl SimWorld {
 
     /// Checks that a grantor has granted no more units than the ledger has allocated to its node.
     pub(crate) fn check_grantor(&mut self, process: ProcessIndex) {
-        let state = &self.processes[process];
+        let state = &self.cluster.processes[process];
         // Grantor and ledger can be compared only if neither has a change that the other is
         // missing.
-        let is_settled =
-            state.operation_in_flight.is_none() && state.applied == self.raft.committed;
+        let is_settled = self.observed[process].operation_in_flight.is_none()
+            && self.raft.nodes[process].applied == self.raft.committed;
         // This check takes longer than most events, so only some events are checked.
         if !is_settled || !self.rng.chance_per_mille(100) {
             return;

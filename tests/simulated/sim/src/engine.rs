@@ -172,12 +172,12 @@ impl SimWorld {
     /// Takes the step that is due in the engine's stage, if any.
     pub(crate) fn on_engine_wake(&mut self, engine: EngineIndex) {
         let state = &mut self.engines[engine];
-        if state.wake_at.is_some_and(|at| at > self.now) {
+        if state.wake_at.is_some_and(|at| at > self.cluster.now) {
             // This event is stale: the timer was set again after it was scheduled.
             return;
         }
         state.wake_at = None;
-        let moment = state.clock.moment(self.now);
+        let moment = state.clock.moment(self.cluster.now);
         if self.is_sdk_line(engine) {
             return self.on_sdk_line_wake(engine);
         }

@@ -358,12 +358,12 @@ impl SimWorld {
                     self.event_counts.count("checkout moved with its engine");
                 }
                 (licensed.node, licensed.machine) = (rpc.node, rpc.machine);
-                licensed.renewed_at = self.now;
+                licensed.renewed_at = self.cluster.now;
                 // Responses may arrive out of order, so these times only move forward.
                 licensed.sent = licensed.sent.max(rpc.sent);
                 licensed.valid_until = licensed.valid_until.max(new_deadline);
                 licensed.valid_until_true =
-                    state.clock.true_time_of(licensed.valid_until, self.now);
+                    state.clock.true_time_of(licensed.valid_until, self.cluster.now);
                 licensed.renew_at = renew_at;
                 licensed.is_late = is_late;
                 licensed.failed_renewals.clear();

@@ -15,12 +15,12 @@ use leasehold_ledger::SupportedLevels;
 use leasehold_ledger::command::Command;
 use leasehold_ledger::id::{SetName, SiteName};
 use leasehold_ledger::testing::fixture::backup_for;
+use leasehold_machines::ClusterMachine;
 use leasehold_machines::commands::{bootstrap_command, install_command, parse, production_set};
 use leasehold_types::entitlement::LicenseSet;
 
 use crate::plan::RunPlan;
 use crate::rng::SeededRng;
-use crate::world::SimMachine;
 
 #[derive(Debug)]
 pub(crate) struct EntitlementGenerator {
@@ -73,12 +73,12 @@ impl EntitlementGenerator {
     pub(crate) fn bootstrap_commands(
         &mut self,
         plan: &RunPlan,
-        machines: &[SimMachine],
+        machines: &[ClusterMachine],
         rng: &mut SeededRng,
     ) -> Vec<Command> {
         let mut commands =
             vec![bootstrap_command(plan.initial_timings, SupportedLevels::THIS_BUILD.highest)];
-        commands.extend(machines.iter().flat_map(SimMachine::admission_commands));
+        commands.extend(machines.iter().flat_map(ClusterMachine::admission_commands));
         // Some clusters start without an entitlement.
         if rng.chance_per_mille(900) {
             commands.push(self.next_entitlement(rng));

@@ -2,19 +2,15 @@
 //! them in the order of their true time.
 
 use leasehold_grantor::AutonomyRecord;
-use leasehold_ledger::id::PoolId;
-use leasehold_machines::clock::{MS, TrueTime};
-use leasehold_machines::{EngineRequest, GrantorRequest, LeaderRequest};
-use leasehold_messages::{Denial, PeerResponse, Recall};
+use leasehold_machines::clock::TrueTime;
+use leasehold_machines::{EngineRequest, NodeRequest, NodeResponse, PeerRpc};
+pub(crate) use leasehold_machines::{MachineIndex, ProcessIndex};
+use leasehold_messages::Denial;
 
 use crate::fault::SimFault;
 use crate::last_renewal::EndedCall;
 use crate::sdk::SdkEvent;
 
-/// The index of a process in the list of all processes that ever ran.
-pub(crate) type ProcessIndex = usize;
-/// The index of a machine. It stays the same when another process starts on the machine.
-pub(crate) type MachineIndex = usize;
 pub(crate) type EngineIndex = usize;
 /// Matches a response to its request. It is unique within a run.
 pub(crate) type RpcId = u64;
@@ -28,30 +24,17 @@ pub(crate) enum SimEvent {
         from: EngineIndex,
         message: EngineEnvelope,
     },
-    /// A message of another node's process arrives.
-    AtProcess {
-        process: ProcessIndex,
-        message: SimPeerMessage,
-    },
+    AtProcess(ProcessIndex, ProcessEvent),
     /// A node's response arrives at an engine.
     AtEngine {
         engine: EngineIndex,
         rpc_id: RpcId,
         response: SimEngineResponse,
     },
-    /// A process stops waiting for the response to an RPC.
-    PeerTimeout {
-        process: ProcessIndex,
-        rpc_id: RpcId,
-    },
     /// An engine stops waiting for the response to an RPC.
     EngineTimeout {
         engine: EngineIndex,
         rpc_id: RpcId,
-    },
-    /// The timer of a process fires.
-    ProcessWake {
-        process: ProcessIndex,
     },
     /// The timer of an engine fires.
     EngineWake {
@@ -73,44 +56,45 @@ pub(crate) enum SimEvent {
         term: u64,
         index: usize,
     },
-    /// A process applies the first `up_to` log entries, or installs a snapshot instead.
-    Apply {
-        process: ProcessIndex,
-        up_to: usize,
-        by_snapshot: bool,
-    },
-    /// The grantor reads the ledger of its own node.
-    RefreshView {
-        process: ProcessIndex,
-    },
-    /// The proposer learns the outcome of its proposal. `index` is the log entry that was applied,
-    /// or `None` if that is unknown.
-    Proposed {
-        process: ProcessIndex,
-        term: u64,
-        token: u64,
-        index: Option<usize>,
-    },
     Fault(SimFault),
     Sdk(SdkEvent),
     /// A new process starts on the machine, unless one runs there.
     Restart {
         machine: MachineIndex,
     },
-    /// A drained process gives up its lease and ends.
-    Stop {
-        process: ProcessIndex,
-        downtime: TrueTime,
-    },
     /// The older of two machines with one node id stops for good.
     Retire {
         machine: MachineIndex,
     },
     FinalCheck(FinalCheckStep),
-    RecordSaved {
-        process: ProcessIndex,
-        record: Box<AutonomyRecord>,
+}
+
+/// What a process handles. That waits while the process is paused, and is dropped if it has ended.
+#[derive(Clone, Debug)]
+pub(crate) enum ProcessEvent {
+    Request(PeerRpc, NodeRequest),
+    Response(PeerRpc, NodeResponse),
+    /// Its timer fires.
+    Wake,
+    /// It applies the first `up_to` log entries, or installs a snapshot instead.
+    Apply {
+        up_to: usize,
+        by_snapshot: bool,
     },
+    /// The grantor reads the ledger of its own node.
+    RefreshView,
+    /// The allocator learns the outcome of its proposal. `index` is the log entry that was applied,
+    /// or `None` if that is unknown.
+    Proposed {
+        term: u64,
+        token: u64,
+        index: Option<usize>,
+    },
+    /// After a drain, it gives up its lease and ends.
+    Stop {
+        downtime: TrueTime,
+    },
+    RecordSaved(Box<AutonomyRecord>),
 }
 
 /// The steps of the final check, after the last fault.
@@ -161,36 +145,4 @@ pub(crate) enum SimEngineResponse {
     Denied(Denial),
     /// No process is listening, so the connection is refused.
     Refused,
-}
-
-#[derive(Clone, Debug)]
-pub(crate) enum SimPeerMessage {
-    Request { from: ProcessIndex, rpc_id: RpcId, request: SimPeerRequest },
-    Response { rpc_id: RpcId, response: SimPeerResponse },
-}
-
-#[derive(Clone, Debug)]
-pub(crate) enum SimPeerRequest {
-    ToLeader(LeaderRequest),
-    ToGrantor(GrantorRequest),
-    Recall { recalls: Vec<Recall> },
-}
-
-impl SimPeerRequest {
-    /// How long the sender waits for a response, as a real node does.
-    pub(crate) fn timeout(&self) -> TrueTime {
-        match self {
-            SimPeerRequest::ToLeader(_) => 3_000 * MS,
-            SimPeerRequest::ToGrantor(_) => 700 * MS,
-            SimPeerRequest::Recall { .. } => 300 * MS,
-        }
-    }
-}
-
-#[derive(Clone, Debug)]
-#[expect(clippy::large_enum_variant, reason = "recalls are rare")]
-pub(crate) enum SimPeerResponse {
-    ToGrantor(PeerResponse),
-    /// The response to a recall: how many units of each pool the node is returning.
-    Recalled(Vec<(PoolId, u64)>),
 }

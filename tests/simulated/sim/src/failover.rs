@@ -77,7 +77,8 @@ impl SimWorld {
     /// time with a working leader counts.
     pub(crate) fn check_backup_activates(&mut self) {
         self.save_stale_sets();
-        let outage = if self.has_working_leader() { self.outage_without_backup() } else { None };
+        let outage =
+            if self.working_leader().is_some() { self.outage_without_backup() } else { None };
         let Some(outage) = outage else {
             self.backup_watch.pending = None;
             return;
@@ -114,16 +115,6 @@ impl SimWorld {
         {
             self.forged.stale_sets = Some(self.raft.ledger.sets().clone());
         }
-    }
-
-    /// Whether the leader has a quorum, runs its allocator, and commits and applies entries.
-    fn has_working_leader(&self) -> bool {
-        let Some(leader) = self.raft.leader else { return false };
-        let leader_state = self.processes[leader].leader_state.as_ref();
-        let applies_at = self.machines[self.processes[leader].machine].apply_stalled_until;
-        self.has_quorum(leader)
-            && leader_state.is_some_and(|state| state.term == self.raft.term)
-            && self.raft.stalled_until.max(applies_at) <= self.now
     }
 
     /// Checks that an outage activates the backup set only while the site is down.

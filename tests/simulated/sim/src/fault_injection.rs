@@ -3,6 +3,7 @@
 //! fault is due. A fault is skipped if it does not apply at that moment, such as the crash of a
 //! machine that is down. Each injected fault is counted for `coverage`.
 
+use leasehold_grantor::message::GrantorEffect;
 use leasehold_ledger::Placement;
 use leasehold_ledger::command::Command;
 use leasehold_ledger::time::Timings;
@@ -10,16 +11,30 @@ use leasehold_machines::clock::{MS, SECOND, TrueTime};
 use leasehold_machines::commands::place_command;
 
 use crate::engine::EngineStage;
-use crate::event::{MachineIndex, ProcessIndex, SimEvent};
+use crate::event::{MachineIndex, ProcessEvent, ProcessIndex, SimEvent};
 use crate::fault::{FaultTarget, SimFault, stutter_ms};
 use crate::network::NetworkPeer;
 use crate::plan::FaultProfile;
-use crate::world::{SimDisk, SimWorld};
+use crate::raft::{RaftNode, RaftSnapshot};
+use crate::world::SimWorld;
 
 /// How long a node drains before it stops.
 const DRAIN_TIME: TrueTime = SECOND;
 /// One in this many effects is delayed by a pause.
 const MID_STEP_PAUSE_ODDS: u64 = 4_000;
+
+/// The pause or the planned stop of a process.
+#[derive(Debug, Default)]
+pub(crate) struct Interruption {
+    pub(crate) paused_until: TrueTime,
+    /// The events that arrived during the pause.
+    pub(crate) backlog: Vec<SimEvent>,
+    /// Effects that were not performed yet when the process was paused.
+    pub(crate) deferred_effects: Vec<GrantorEffect>,
+    pub(crate) is_draining: bool,
+    /// The last commands of a process that has retired, and its downtime.
+    stopping: Option<(Vec<Command>, TrueTime)>,
+}
 
 impl SimWorld {
     pub(crate) fn on_fault(&mut self, fault: &SimFault) {
@@ -79,7 +94,7 @@ impl SimWorld {
             SimFault::SlowApply { victim, lasts } => {
                 if let Some(machine) = self.resolve_victim(victim) {
                     self.event_counts.count("fault node applies the log late");
-                    self.machines[machine].apply_stalled_until = self.now + lasts;
+                    self.health[machine].apply_stalled_until = self.now + lasts;
                 }
             }
             SimFault::Place { set, ref placement } => self.place(set, placement),
@@ -93,12 +108,9 @@ impl SimWorld {
     /// The machine that a fault hits now. `None` if the target is the leader, and there is none.
     pub(crate) fn resolve_victim(&self, victim: FaultTarget) -> Option<MachineIndex> {
         match victim {
-            FaultTarget::Machine(machine) => {
-                // The node may run on another machine by now.
-                let node = self.machines[machine].node;
-                self.machines.iter().rposition(|other| other.node == node)
-            }
-            FaultTarget::Leader => self.raft.leader.map(|leader| self.processes[leader].machine),
+            // The node may run on another machine by now.
+            FaultTarget::Machine(machine) => self.machine_of(self.machines[machine].node),
+            FaultTarget::Leader => self.leader_machine(),
         }
     }
 
@@ -107,8 +119,7 @@ impl SimWorld {
         if self.machines[machine].process.is_none() {
             return;
         }
-        let is_leader =
-            self.raft.leader.is_some_and(|leader| self.processes[leader].machine == machine);
+        let is_leader = self.leader_machine() == Some(machine);
         self.event_counts.count(if is_leader {
             "fault leader killed"
         } else {
@@ -117,7 +128,7 @@ impl SimWorld {
         if !is_proven {
             self.event_counts.count("fault node back without proof that its predecessor is gone");
             self.machines[machine].predecessors.clear();
-            self.machines[machine].health.replaced_at = Some(self.now);
+            self.health[machine].replaced_at = Some(self.now);
         }
         self.crash(machine);
         self.queue.push(self.now + downtime, SimEvent::Restart { machine });
@@ -125,52 +136,46 @@ impl SimWorld {
 
     /// Kills the process of a machine, if one runs. The caller schedules any restart.
     pub(crate) fn crash(&mut self, machine: MachineIndex) {
-        let Some(process) = self.machines[machine].process.take() else { return };
+        let Some(process) = self.end_process(machine) else { return };
         self.trace(|| format!("process {process} on machine {machine} dies"));
         self.collect_grantor_counters(process);
-        self.machines[machine].health.awake_since = None;
-        let dead = &mut self.processes[process];
-        dead.is_running = false;
-        dead.leader_state = None;
-        dead.elected = None;
+        self.health[machine].awake_since = None;
+        let RaftNode { applied, replica, .. } = std::mem::take(&mut self.raft.nodes[process]);
         // Sometimes the disk keeps an older snapshot, and the new process applies the log after it
         // again.
-        let ledger = std::mem::take(&mut dead.replica.ledger);
-        let applied = dead.applied;
         // With a record, it would grant from that old state, but a real node replays its own log first.
-        if self.machines[machine].disk.applied == 0
+        if self.raft.snapshots[machine].applied == 0
             || self.machines[machine].record.is_some()
             || !self.rng.chance_per_mille(200)
         {
-            self.machines[machine].disk = SimDisk { applied, ledger };
+            self.raft.snapshots[machine] = RaftSnapshot { applied, ledger: replica.ledger };
         }
     }
 
     pub(crate) fn on_restart(&mut self, machine: MachineIndex) {
-        let host = &self.machines[machine];
-        let stays_down = self.outsiders.contains(&machine) || (host.is_removed && self.is_healed);
-        if host.process.is_some() || host.is_retired || stays_down {
+        let health = &self.health[machine];
+        let stays_down = self.outsiders.contains(&machine) || (health.is_removed && self.is_healed);
+        if self.machines[machine].process.is_some() || health.is_retired || stays_down {
             return;
         }
-        let ended_processes = host.predecessors.clone();
         self.event_counts.count("process started again");
-        self.start_process(machine, ended_processes);
+        self.start_process(machine);
     }
 
     /// Begins an orderly shutdown: the grantor grants nothing new, and the process stops later.
     fn drain(&mut self, victim: FaultTarget, downtime: TrueTime) {
         let Some(machine) = self.resolve_victim(victim) else { return };
         let Some(process) = self.machines[machine].process else { return };
-        if self.processes[process].paused_until > self.now {
+        if self.is_paused(process) {
             return;
         }
         self.event_counts.count("fault node drained and restarted");
         let now = self.clock_of(process);
         self.processes[process].grantor.drain(now);
-        self.processes[process].is_draining = true;
-        self.machines[machine].health.drained_at = Some(self.now);
+        self.interruptions[process].is_draining = true;
+        self.health[machine].drained_at = Some(self.now);
         self.run_until_idle(process);
-        self.queue.push(self.now + DRAIN_TIME, SimEvent::Stop { process, downtime });
+        self.schedule(self.now + DRAIN_TIME, process, ProcessEvent::Stop { downtime });
     }
 
     /// Stops a drained process: it gives up its lease and ends.
@@ -178,22 +183,20 @@ impl SimWorld {
         let now = self.clock_of(process);
         let close = self.processes[process].grantor.retire(now);
         let close: Vec<_> = close.into_iter().map(|command| self.mutated_close(command)).collect();
-        self.processes[process].stopping.get_or_insert((close, downtime));
+        self.interruptions[process].stopping.get_or_insert((close, downtime));
         self.run_until_idle(process);
         self.finish_stop(process);
     }
 
     /// Ends a process that has retired, as soon as its record is on the disk.
     pub(crate) fn finish_stop(&mut self, process: ProcessIndex) {
-        let state = &mut self.processes[process];
-        let machine = state.machine;
-        let Some((close, downtime)) = state.stopping.take_if(|_| state.grantor.is_record_saved())
-        else {
+        let state = &self.cluster.processes[process];
+        let (machine, stopping) = (state.machine, &mut self.interruptions[process].stopping);
+        let Some((close, downtime)) = stopping.take_if(|_| state.grantor.is_record_saved()) else {
             return;
         };
-        let leader = self.raft.leader.map(|leader| self.processes[leader].machine);
         // The lease is closed only if the node can reach a leader.
-        if let Some(leader) = leader
+        if let Some(leader) = self.leader_machine()
             && !close.is_empty()
             && self.is_connected(machine, leader)
         {
@@ -240,12 +243,12 @@ impl SimWorld {
     fn step_wall(&mut self, victim: FaultTarget, by_ms: i64) {
         let Some(machine) = self.resolve_victim(victim) else { return };
         let is_back = by_ms < 0;
-        let clock_faults = &mut self.machines[machine].clock_faults;
+        let clock_faults = &mut self.health[machine].clock_faults;
         if is_back && clock_faults.stood_still {
             return;
         }
         clock_faults.was_set_back |= is_back;
-        self.machines[machine].has_jumped |= !is_back;
+        self.health[machine].has_jumped |= !is_back;
         let direction = if is_back { "back" } else { "forward" };
         self.event_counts.count(&format!("fault wall clock stepped {direction}"));
         self.machines[machine].clock.step_wall(by_ms);
@@ -258,17 +261,17 @@ impl SimWorld {
         let Some(machine) = self.resolve_victim(victim) else { return };
         let Some(process) = self.machines[machine].process else { return };
         // A wall clock that was just set back would hide the suspension: see `step_wall`.
-        let is_masked = is_suspended && self.machines[machine].clock_faults.was_set_back;
-        if self.processes[process].paused_until > self.now || is_masked {
+        let is_masked = is_suspended && self.health[machine].clock_faults.was_set_back;
+        if self.is_paused(process) || is_masked {
             return;
         }
-        self.processes[process].paused_until = self.now + lasts;
+        self.interruptions[process].paused_until = self.now + lasts;
         self.queue.push(self.now + lasts, SimEvent::Resume { process });
         if is_suspended {
             self.event_counts.count("fault machine frozen with its steady clock");
-            self.machines[machine].clock.freeze(self.now, lasts);
-            self.machines[machine].clock_faults.stood_still = true;
-            self.machines[machine].has_jumped = true;
+            self.cluster.machines[machine].clock.freeze(self.cluster.now, lasts);
+            self.health[machine].clock_faults.stood_still = true;
+            self.health[machine].has_jumped = true;
         } else {
             self.event_counts.count("fault node paused");
         }
@@ -283,27 +286,25 @@ impl SimWorld {
         let lasts = self.rng.between(MS, 2 * self.plan.timings.lease_ms * MS);
         self.event_counts.count("fault node paused in the middle of a step");
         self.trace(|| format!("process {process} is paused in the middle of a step"));
-        self.processes[process].paused_until = self.now + lasts;
+        self.interruptions[process].paused_until = self.now + lasts;
         self.queue.push(self.now + lasts, SimEvent::Resume { process });
         self.update_health();
     }
 
     /// Continues a process whose pause is over: first its deferred effects, then its backlog.
     pub(crate) fn resume(&mut self, process: ProcessIndex) {
-        let resumed = &mut self.processes[process];
-        if resumed.paused_until > self.now {
+        if self.is_paused(process) {
             return;
         }
-        if resumed.is_running {
-            for effect in std::mem::take(&mut resumed.deferred_effects) {
-                self.perform_grantor_effect(process, effect);
+        if self.processes[process].is_running {
+            for effect in std::mem::take(&mut self.interruptions[process].deferred_effects) {
+                self.release_effect(process, effect);
             }
             self.run_until_idle(process);
         }
-        let resumed = &mut self.processes[process];
         // Events that arrived during the pause are reordered: each next one is drawn from the
         // oldest four.
-        let mut backlog = std::mem::take(&mut resumed.backlog);
+        let mut backlog = std::mem::take(&mut self.interruptions[process].backlog);
         while !backlog.is_empty() {
             let next = self.rng.index(backlog.len().min(4));
             let event = backlog.remove(next);
@@ -432,7 +433,7 @@ impl SimWorld {
         let node = self.machines[original].node;
         let has_duplicate = self.machines.iter().filter(|other| other.node == node).count() > 1;
         if self.machines[original].process.is_none()
-            || self.machines[original].is_removed
+            || self.health[original].is_removed
             || has_duplicate
         {
             return;
@@ -440,16 +441,16 @@ impl SimWorld {
         self.event_counts.count("fault two processes under one node id");
         let site = self.machines[original].site.clone();
         let duplicate = self.add_machine(node, site, self.machines[original].role);
-        self.machines[duplicate].disk = self.machines[original].disk.clone();
-        self.machines[original].is_retired = true;
-        self.machines[original].health.replaced_at = Some(self.now);
+        self.raft.snapshots[duplicate] = self.raft.snapshots[original].clone();
+        self.health[original].is_retired = true;
+        self.health[original].replaced_at = Some(self.now);
         if is_cut_off {
             self.partition_with_engines(original, self.now + lasts);
         }
         if self.raft.leader == self.machines[original].process {
             self.become_leaderless();
         }
-        self.start_process(duplicate, Vec::new());
+        self.start_process(duplicate);
         self.queue.push(self.now + lasts, SimEvent::Retire { machine: original });
     }
 

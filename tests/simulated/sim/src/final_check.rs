@@ -82,26 +82,24 @@ impl SimWorld {
         self.raft.no_leader_until = 0;
         self.raft.stalled_until = 0;
         for machine in 0..self.machines.len() {
-            if self.machines[machine].is_retired || self.machines[machine].is_removed {
+            if !self.health[machine].is_member() {
                 self.crash(machine);
             }
         }
         self.undo_overrides();
-        for machine in &mut self.machines {
-            machine.clock.unfreeze(self.now);
-            machine.apply_stalled_until = 0;
+        for (machine, health) in self.cluster.machines.iter_mut().zip(&mut self.health) {
+            machine.clock.unfreeze(self.cluster.now);
+            health.apply_stalled_until = 0;
         }
         for process in 0..self.processes.len() {
-            let state = &mut self.processes[process];
-            if self.outsiders.contains(&state.machine) {
+            let machine = self.processes[process].machine;
+            if self.outsiders.contains(&machine) {
                 continue;
             }
-            state.paused_until = state.paused_until.min(self.now);
-            if state.is_draining && state.is_running {
-                let machine = state.machine;
-                if self.machines[machine].process == Some(process) {
-                    self.crash(machine);
-                }
+            let interruption = &mut self.interruptions[process];
+            interruption.paused_until = interruption.paused_until.min(self.cluster.now);
+            if interruption.is_draining && self.processes[process].is_running {
+                self.crash(machine);
             }
             self.resume(process);
         }
@@ -129,8 +127,9 @@ impl SimWorld {
         let fenced = ledger.nodes().filter(|(_, node)| node.fence.is_some() && !node.removed);
         let mut commands: Vec<Command> =
             fenced.map(|(node, _)| Command::Unfence { node }).collect();
-        for machine in self.machines.iter().filter(|machine| machine.is_removed) {
-            if ledger.node(machine.node).is_some_and(|record| !record.removed) {
+        for (machine, health) in self.machines.iter().zip(&self.health) {
+            if health.is_removed && ledger.node(machine.node).is_some_and(|record| !record.removed)
+            {
                 commands.extend(removal_commands(machine.node));
             }
         }
@@ -213,9 +212,9 @@ impl SimWorld {
 
     /// An operation that gives unlimited units away first waits for the disk.
     fn has_operation_in_flight(&self) -> bool {
-        let mut running = self.processes.iter().filter(|process| process.is_running);
-        running.any(|process| {
-            process.operation_in_flight.is_some() || !process.grantor.is_record_saved()
+        self.running_processes().any(|process| {
+            self.observed[process].operation_in_flight.is_some()
+                || !self.processes[process].grantor.is_record_saved()
         })
     }
 
@@ -225,9 +224,9 @@ impl SimWorld {
         let prober = self.plan.engines;
         let site = self.entitlements.site(pass % self.plan.sites);
         let is_at_site = |node: &NodeId| {
-            let machine = self.machines.iter().rev().find(|machine| machine.node == *node);
-            machine.is_some_and(|machine| {
-                machine.site == site && !machine.is_removed && !machine.is_witness()
+            self.machine_of(*node).is_some_and(|machine| {
+                let host = &self.machines[machine];
+                host.site == site && !self.health[machine].is_removed && !host.is_witness()
             })
         };
         let Some(node) = self.engines[prober].nodes.iter().position(is_at_site) else {
@@ -346,10 +345,8 @@ impl SimWorld {
     }
 
     pub(crate) fn finish(&mut self) {
-        for process in 0..self.processes.len() {
-            if self.processes[process].is_running {
-                self.collect_grantor_counters(process);
-            }
+        for process in self.running_processes().collect::<Vec<_>>() {
+            self.collect_grantor_counters(process);
         }
         if self.outsiders.is_empty() {
             self.check_replicas();
@@ -367,7 +364,7 @@ impl SimWorld {
                 ));
                 return;
             };
-            while self.processes[process].applied < self.raft.committed {
+            while self.raft.nodes[process].applied < self.raft.committed {
                 self.apply_next(process);
             }
             self.check_replica(process);

@@ -7,11 +7,11 @@
 //! recover from the last one.
 
 use leasehold_ledger::LeaseRecord;
+use leasehold_machines::ClusterProcess;
 use leasehold_machines::clock::{MS, SECOND, TrueTime};
 
 use crate::event::{MachineIndex, ProcessIndex};
 use crate::network::NetworkPeer;
-use crate::process::SimProcess;
 use crate::world::SimWorld;
 
 /// Since when a machine has been healthy, and which faults have hit it.
@@ -40,6 +40,37 @@ pub(crate) struct MachineHealth {
     pub(crate) one_way_partition: Option<(ProcessIndex, TrueTime)>,
     /// When a message between this machine and another one was last lost or late.
     pub(crate) last_message_fault_at: Option<TrueTime>,
+    /// Another machine has taken over its node id.
+    pub(crate) is_retired: bool,
+    pub(crate) is_removed: bool,
+    /// What happened to the clocks since the grantor last read them.
+    pub(crate) clock_faults: UnobservedClockFaults,
+    /// Whether the wall clock ran ahead of the steady one since the process started, as after a
+    /// suspend.
+    pub(crate) has_jumped: bool,
+    /// The machine applies no log entries before this time.
+    pub(crate) apply_stalled_until: TrueTime,
+}
+
+/// Clock faults since the grantor last read the clocks. A wall clock that is set back can hide that
+/// the steady clock stood still, so the simulator never injects both between two readings.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct UnobservedClockFaults {
+    pub(crate) stood_still: bool,
+    pub(crate) was_set_back: bool,
+}
+
+impl MachineHealth {
+    /// Whether the machine is a voter.
+    pub(crate) fn is_member(&self) -> bool {
+        !self.is_retired && !self.is_removed
+    }
+
+    pub(crate) fn on_start(&mut self, now: TrueTime) {
+        self.clock_faults = UnobservedClockFaults::default();
+        self.has_jumped = false;
+        self.started_at = now;
+    }
 }
 
 /// How long a lost message between nodes can delay them. Both sides retry after half a second, and
@@ -60,11 +91,10 @@ impl SimWorld {
         let is_ready = self.ready_since(machine).is_some();
         let is_awake =
             self.machines[machine].process.is_some_and(|process| !self.is_paused(process));
-        let is_cut_off = self.raft.leader.map(|leader| {
-            let leader = NetworkPeer::Machine(self.processes[leader].machine);
+        let is_cut_off = self.leader_machine().map(NetworkPeer::Machine).map(|leader| {
             self.network.partitions.is_partitioned(NetworkPeer::Machine(machine), leader, now)
         });
-        let health = &mut self.machines[machine].health;
+        let health = &mut self.health[machine];
         let is_silent = !is_awake || is_cut_off.unwrap_or(health.silent_since.is_some());
         health.awake_since = health.awake_since.or(Some(now)).filter(|_| is_awake);
         health.silent_since = health.silent_since.or(Some(now)).filter(|_| is_silent);
@@ -75,14 +105,14 @@ impl SimWorld {
     /// that it can't grant.
     fn check_one_way_partition(&mut self, machine: MachineIndex) {
         let Some(leader) = self.leader_across_one_way_partition(machine) else {
-            self.machines[machine].health.one_way_partition = None;
+            self.health[machine].one_way_partition = None;
             return;
         };
-        let since = match self.machines[machine].health.one_way_partition {
+        let since = match self.health[machine].one_way_partition {
             Some((recorded_leader, since)) if recorded_leader == leader => since,
             Some(_) | None => self.now,
         };
-        self.machines[machine].health.one_way_partition = Some((leader, since));
+        self.health[machine].one_way_partition = Some((leader, since));
         // The leader ignores the node's heartbeats once the node has received no response for one
         // lease duration. The lease ends another one after the last heartbeat that counted.
         let timings = self.plan.timings;
@@ -131,7 +161,7 @@ impl SimWorld {
     fn record_health(&mut self, machine: MachineIndex, is_healthy: bool) {
         let now = self.now;
         let recovery = self.recovery_time(0);
-        let health = &mut self.machines[machine].health;
+        let health = &mut self.health[machine];
         match (is_healthy, health.healthy_since) {
             (true, Some(_)) | (false, None) => {}
             (true, None) => {
@@ -157,15 +187,13 @@ impl SimWorld {
 
     /// Whether the process is the only one of an admitted node, and no predecessor may have its lease.
     fn may_hold_lease(&self, process: ProcessIndex) -> bool {
-        let SimProcess { machine, node, id, ended_predecessors, .. } = &self.processes[process];
-        let host = &self.machines[*machine];
+        let ClusterProcess { machine, node, id, ended_predecessors, .. } = &self.processes[process];
         let with_same_id =
             self.machines.iter().filter(|other| other.node == *node && other.process.is_some());
         let is_of_predecessor = |lease: &LeaseRecord| {
             lease.live && lease.process != *id && !ended_predecessors.contains(&lease.process)
         };
-        !host.is_retired
-            && !host.is_removed
+        self.health[*machine].is_member()
             && with_same_id.count() == 1
             && self.raft.ledger.node(*node).is_some_and(|record| {
                 record.fence.is_none()
@@ -174,23 +202,27 @@ impl SimWorld {
             })
     }
 
-    /// Whether the process knows and reaches a leader with a quorum, and both apply the log.
+    /// Whether the process knows and reaches a working leader, and applies the log.
     fn can_commit(&self, process: ProcessIndex) -> bool {
-        let Some(leader) = self.raft.leader.filter(|leader| self.has_quorum(*leader)) else {
-            return false;
-        };
-        let leader_state = self.processes[leader].leader_state.as_ref();
-        let stalled_until =
-            self.applies_at(leader).max(self.applies_at(process)).max(self.raft.stalled_until);
-        leader_state.is_some_and(|state| state.term == self.raft.term)
-            && self.is_connected(self.processes[process].machine, self.processes[leader].machine)
-            && self.processes[process].leader == Some(leader)
-            && stalled_until <= self.now
+        self.working_leader().is_some_and(|leader| {
+            self.is_connected(self.processes[process].machine, self.processes[leader].machine)
+                && self.raft.nodes[process].leader == Some(leader)
+                && self.applies_at(process) <= self.now
+        })
+    }
+
+    /// The leader, if it has a quorum, runs its allocator, and commits and applies entries.
+    pub(crate) fn working_leader(&self) -> Option<ProcessIndex> {
+        self.raft.leader.filter(|leader| {
+            self.has_quorum(*leader)
+                && self.raft.nodes[*leader].term() == Some(self.raft.term)
+                && self.raft.stalled_until.max(self.applies_at(*leader)) <= self.now
+        })
     }
 
     /// From when the process applies log entries again.
-    fn applies_at(&self, process: ProcessIndex) -> TrueTime {
-        self.machines[self.processes[process].machine].apply_stalled_until
+    pub(crate) fn applies_at(&self, process: ProcessIndex) -> TrueTime {
+        self.health[self.processes[process].machine].apply_stalled_until
     }
 
     /// How long a machine needs to get a lease again after it was unhealthy for `unhealthy_for`. If
@@ -208,7 +240,7 @@ impl SimWorld {
 
     /// Since when the machine has been ready, if it is now.
     pub(crate) fn ready_since(&self, machine: MachineIndex) -> Option<TrueTime> {
-        let health = &self.machines[machine].health;
+        let health = &self.health[machine];
         let recovered_at = health.healthy_since? + self.recovery_time(health.unhealthy_for);
         let retried_at = health.last_message_fault_at.map_or(0, |at| at + MESSAGE_FAULT_DELAY);
         Some(recovered_at.max(retried_at)).filter(|at| *at <= self.now)

@@ -29,7 +29,7 @@ impl SimWorld {
             if let Some(process) = self.machines[machine].process
                 && self.is_paused(process)
             {
-                self.processes[process].paused_until = FOR_GOOD;
+                self.interruptions[process].paused_until = FOR_GOOD;
             }
         }
         // Engines that are cut off together with a machine stay there in half of the runs.
@@ -40,11 +40,7 @@ impl SimWorld {
             NetworkPeer::Engine(_) => !heals_engines && !outsiders.is_empty() && peer != prober,
         };
         self.network.partitions.prolong(self.now, FOR_GOOD, |from, to| stays(from) || stays(to));
-        if self
-            .raft
-            .leader
-            .is_some_and(|leader| outsiders.contains(&self.processes[leader].machine))
-        {
+        if self.leader_machine().is_some_and(|leader| outsiders.contains(&leader)) {
             self.become_leaderless();
         }
         self.outsiders = outsiders;

@@ -1,138 +1,48 @@
 //! The leader's side of a simulated process, and how every process applies the log. A process that
 //! believes it is the leader runs an allocator, which renews the leases of nodes and allocates
-//! units to them. This file passes it the requests of the nodes' grantors, and performs its
-//! effects. It also applies committed entries to each process's replica of the ledger, and checks
-//! that all replicas agree.
+//! units to them. This file starts and ticks it. It also applies committed entries to each process's
+//! replica of the ledger, and checks that all replicas agree.
 
-use std::collections::BTreeMap;
-
-use leasehold_leader::allocator::Allocator;
-use leasehold_leader::allocator::message::AllocatorEffect;
-use leasehold_ledger::id::{NodeId, PoolId};
-use leasehold_ledger::time::Moment;
-use leasehold_machines::LeaderRequest;
 use leasehold_machines::clock::MS;
-use leasehold_messages::{HeartbeatAck, PeerResponse, ResponseTicket};
+use leasehold_machines::{ClusterDriver, LeaderRequest, LeaderTerm};
+use leasehold_messages::{HeartbeatAck, PeerResponse};
 
-use crate::event::{
-    ProcessIndex, RpcId, SimEvent, SimPeerMessage, SimPeerRequest, SimPeerResponse,
-};
+use crate::event::{ProcessEvent, ProcessIndex};
 use crate::mutation::Mutation;
 use crate::plan::FaultProfile;
-use crate::process::AwaitedResponse;
 use crate::raft::ProposalOrigin;
 use crate::world::SimWorld;
 
-/// An allocator. It exists as long as its process believes that it is the leader of `term`.
-#[derive(Debug)]
-pub(crate) struct SimLeaderState {
-    pub(crate) term: u64,
-    pub(crate) started_at: Moment,
-    pub(crate) allocator: Allocator,
-    /// The senders of the requests that the allocator has not answered yet.
-    requesters: BTreeMap<ResponseTicket, (ProcessIndex, RpcId)>,
-    last_ticket: ResponseTicket,
-}
-
 impl SimWorld {
-    pub(crate) fn on_allocator_request(
-        &mut self,
+    /// The response of a process that is not the leader, or that of a mutation.
+    pub(crate) fn answer_without_allocator(
+        &self,
         process: ProcessIndex,
-        from: ProcessIndex,
-        rpc_id: RpcId,
-        request: LeaderRequest,
-    ) {
-        let now = self.clock_of(process);
-        // Under two mutations, the simulator answers in place of the allocator.
-        let forged = self.answer_from_memory(process, &request);
-        if let Some(response) = forged.or_else(|| self.reuse_previous_epoch(&request)) {
-            self.send_response(process, from, rpc_id, response);
-            return;
-        }
-        let receiver = &mut self.processes[process];
-        let Some(leader_state) = &mut receiver.leader_state else {
-            // This process is not the leader.
-            self.send_response(process, from, rpc_id, PeerResponse::NoResponse);
-            return;
-        };
-        leader_state.last_ticket += 1;
-        let ticket = leader_state.last_ticket;
-        leader_state.requesters.insert(ticket, (from, rpc_id));
-        request.deliver(&mut leader_state.allocator, now, &receiver.replica, ticket);
+        request: &LeaderRequest,
+    ) -> Option<PeerResponse> {
+        self.answer_from_memory(process, request)
+            .or_else(|| self.reuse_previous_epoch(request))
+            .or_else(|| {
+                self.raft.nodes[process].term().is_none().then_some(PeerResponse::NoResponse)
+            })
     }
 
     pub(crate) fn tick_allocator(&mut self, process: ProcessIndex) {
         let now = self.clock_of(process);
-        let state = &mut self.processes[process];
+        let state = &mut self.raft.nodes[process];
         if let Some(leader_state) = &mut state.leader_state {
             leader_state.allocator.on_tick(now, &state.replica);
             self.mutate_after_allocator_tick(process);
         }
     }
 
-    /// Tells the allocator of `term` which units a node returns after a recall. `returning` is
-    /// `None` if the node did not respond.
-    pub(crate) fn on_recalled(
-        &mut self,
-        process: ProcessIndex,
-        term: u64,
-        node: NodeId,
-        pools: &[PoolId],
-        returning: Option<&[(PoolId, u64)]>,
-    ) {
-        if let Some(leader_state) = self.processes[process]
-            .leader_state
-            .as_mut()
-            .filter(|leader_state| leader_state.term == term)
-        {
-            leader_state.allocator.on_recall_response(node, pools, returning);
-        }
-    }
-
     /// Performs the allocator's effects. Returns whether there were any.
-    pub(crate) fn perform_allocator_effects(&mut self, process: ProcessIndex) -> bool {
-        let Some(leader_state) = &mut self.processes[process].leader_state else { return false };
-        let term = leader_state.term;
-        let effects = leader_state.allocator.take_effects();
+    pub(crate) fn run_allocator(&mut self, process: ProcessIndex) -> bool {
+        let Some(leader) = &mut self.raft.nodes[process].leader_state else { return false };
+        let (term, effects) = (leader.term, leader.allocator.take_effects());
         let has_effects = !effects.is_empty();
-        for effect in effects {
-            match effect {
-                AllocatorEffect::Respond { ticket, response } => {
-                    if let Some(leader_state) = &mut self.processes[process].leader_state
-                        && let Some((to, rpc_id)) = leader_state.requesters.remove(&ticket)
-                    {
-                        self.send_response(process, to, rpc_id, response);
-                    }
-                }
-                AllocatorEffect::Propose { token, commands } => {
-                    self.propose(process, term, token, commands);
-                }
-                AllocatorEffect::Recall { node, recalls } => {
-                    self.event_counts.count("units recalled");
-                    let to = self.process_of(node);
-                    let pools = recalls.iter().map(|recall| recall.pool).collect();
-                    let awaited = AwaitedResponse::Recalled { term, node, pools };
-                    self.send_peer_request(
-                        process,
-                        to,
-                        SimPeerRequest::Recall { recalls },
-                        awaited,
-                    );
-                }
-            }
-        }
+        self.perform_allocator_effects(process, term, effects);
         has_effects
-    }
-
-    fn send_response(
-        &mut self,
-        process: ProcessIndex,
-        to: ProcessIndex,
-        rpc_id: RpcId,
-        response: PeerResponse,
-    ) {
-        let response = SimPeerResponse::ToGrantor(response);
-        self.send_to_process(process, to, SimPeerMessage::Response { rpc_id, response });
     }
 
     /// Tells the allocator of `term` the outcome of its proposal: that of the log entry `index`, or
@@ -145,7 +55,7 @@ impl SimWorld {
         index: Option<usize>,
     ) {
         let now = self.clock_of(process);
-        let proposer = &mut self.processes[process];
+        let proposer = &mut self.raft.nodes[process];
         let Some(leader_state) =
             proposer.leader_state.as_mut().filter(|leader_state| leader_state.term == term)
         else {
@@ -159,34 +69,34 @@ impl SimWorld {
     /// Brings the replica of a process up to the first `up_to` log entries. A snapshot includes all
     /// committed entries.
     pub(crate) fn on_apply(&mut self, process: ProcessIndex, up_to: usize, by_snapshot: bool) {
-        let stalled_until = self.machines[self.processes[process].machine].apply_stalled_until;
+        let stalled_until = self.applies_at(process);
         if stalled_until > self.now {
             let at = stalled_until.min(self.plan.heal_at.max(self.now));
-            self.queue.push(at, SimEvent::Apply { process, up_to, by_snapshot });
+            self.schedule(at, process, ProcessEvent::Apply { up_to, by_snapshot });
             return;
         }
-        self.processes[process].is_apply_scheduled = false;
+        self.raft.nodes[process].is_apply_scheduled = false;
         if by_snapshot {
             self.install_snapshot(process);
         }
-        while self.processes[process].applied < up_to {
+        while self.raft.nodes[process].applied < up_to {
             self.apply_next(process);
         }
         // If two ledgers differ, they stay different. So it is enough to compare them now and then.
-        if self.processes[process].applied == self.raft.committed && self.rng.chance_per_mille(150)
+        if self.raft.nodes[process].applied == self.raft.committed && self.rng.chance_per_mille(150)
         {
             self.check_replica(process);
         }
         self.start_allocator_if_ready(process);
         let at = self.now + self.rng.below(3 * MS);
-        self.queue.push(at, SimEvent::RefreshView { process });
+        self.schedule(at, process, ProcessEvent::RefreshView);
         self.run_until_idle(process);
     }
 
     /// Checks that a process which has applied all committed entries has the same ledger as the
     /// others.
     pub(crate) fn check_replica(&mut self, process: ProcessIndex) {
-        if self.processes[process].replica.ledger != self.raft.ledger {
+        if self.raft.nodes[process].replica.ledger != self.raft.ledger {
             self.record_violation(format!(
                 "the ledger of process {process} differs from its peers'"
             ));
@@ -195,7 +105,7 @@ impl SimWorld {
 
     fn install_snapshot(&mut self, process: ProcessIndex) {
         let moment = self.clock_of(process).steady;
-        let follower = &mut self.processes[process];
+        let follower = &mut self.raft.nodes[process];
         if follower.applied >= self.raft.committed {
             return;
         }
@@ -203,14 +113,14 @@ impl SimWorld {
         follower.applied = self.raft.committed;
         let ledger = self.raft.ledger.clone();
         let ledger = self.mutated_snapshot(ledger);
-        self.processes[process].replica.install(ledger, moment);
+        self.raft.nodes[process].replica.install(ledger, moment);
     }
 
     /// Applies one entry to the replica of a process, and checks that the result equals that of the
     /// reference ledger. If the process proposed the entry, schedules the news for its allocator.
     pub(crate) fn apply_next(&mut self, process: ProcessIndex) {
         let moment = self.clock_of(process).steady;
-        let state = &mut self.processes[process];
+        let state = &mut self.raft.nodes[process];
         let index = state.applied;
         let Some(entry) = self.raft.log.get(index) else { return };
         state.applied += 1;
@@ -246,33 +156,24 @@ impl SimWorld {
             && self.rng.chance_per_mille(10)
         {
             self.event_counts.count("fault commit whose answer was lost");
-            for machine in &mut self.machines {
-                machine.health.last_message_fault_at = Some(self.now);
+            for health in &mut self.health {
+                health.last_message_fault_at = Some(self.cluster.now);
             }
             return;
         }
-        let event = SimEvent::Proposed { process, term, token, index: Some(index) };
         let at = self.now + self.rng.below(MS);
-        self.queue.push(at, event);
+        self.schedule(at, process, ProcessEvent::Proposed { term, token, index: Some(index) });
     }
 
     /// An allocator starts once everything before its leader's term has been applied.
     fn start_allocator_if_ready(&mut self, process: ProcessIndex) {
         let now = self.clock_of(process);
-        let state = &mut self.processes[process];
+        let state = &mut self.raft.nodes[process];
         let Some((term, ready_at)) = state.elected else { return };
         if state.applied < ready_at || state.leader_state.is_some() {
             return;
         }
-        let allocator = Allocator::new(now);
-
-        state.leader_state = Some(SimLeaderState {
-            term,
-            started_at: now.steady,
-            allocator,
-            requesters: BTreeMap::new(),
-            last_ticket: 0,
-        });
+        state.leader_state = Some(LeaderTerm::new(term, now));
         self.event_counts.count("allocator started");
     }
 
@@ -281,16 +182,16 @@ impl SimWorld {
     pub(crate) fn on_refresh_view(&mut self, process: ProcessIndex) {
         let now = self.clock_of(process);
         let node = self.processes[process].node;
-        let ledger = &self.processes[process].replica.ledger;
+        let ledger = &self.raft.nodes[process].replica.ledger;
         let synced_version = self.processes[process].grantor.synced_version();
         let view = self.mutated_view(ledger.view_since(node, synced_version));
         let catalog_version = self.processes[process].grantor.catalog_version();
         let mut catalog = None;
         if ledger.catalog_version() > catalog_version {
             catalog = Some(self.mutated_catalog(ledger.catalog()));
-            self.processes[process].catalog = ledger.catalog();
+            self.observed[process].catalog = ledger.catalog();
         }
-        let is_diverged = self.processes[process].replica.divergence_detector.is_diverged(node);
+        let is_diverged = self.raft.nodes[process].replica.divergence_detector.is_diverged(node);
         let grantor = &mut self.processes[process].grantor;
         grantor.on_ledger_compared(now, is_diverged);
         if let Some(catalog) = catalog {
@@ -310,9 +211,9 @@ impl SimWorld {
         if self.mutation != Some(Mutation::HeartbeatsAcknowledgedFromMemory) {
             return None;
         }
-        self.processes[process].leader_state.as_ref()?;
+        self.raft.nodes[process].leader_state.as_ref()?;
         let LeaderRequest::Heartbeat(heartbeat) = request else { return None };
-        let view = self.processes[process].replica.ledger.view(heartbeat.node);
+        let view = self.raft.nodes[process].replica.ledger.view(heartbeat.node);
         let live = view.live && view.newest_epoch == heartbeat.epoch;
         Some(PeerResponse::Heartbeat(HeartbeatAck { live, is_renewed: true, view }))
     }

@@ -129,7 +129,7 @@ impl SimWorld {
         }
         self.leases.pool_closed_since.retain(|pool, _| closed.contains(pool));
         for pool in closed {
-            self.leases.pool_closed_since.entry(pool).or_insert(self.now);
+            self.leases.pool_closed_since.entry(pool).or_insert(self.cluster.now);
         }
     }
 
@@ -231,7 +231,7 @@ impl SimWorld {
         for process in 0..self.processes.len() {
             let now = self.clock_of(process);
             let state = &self.processes[process];
-            let is_awake = state.is_running && state.paused_until <= self.now;
+            let is_awake = state.is_running && !self.is_paused(process);
             let would_grant = || {
                 state.grantor.would_grant_from(now, allocation)
                     || (is_epoch_over && state.grantor.would_grant(now))
@@ -386,7 +386,7 @@ impl SimWorld {
         denial: &Denial,
     ) {
         let state = &self.processes[process];
-        let ledger = &state.replica.ledger;
+        let ledger = &self.raft.nodes[process].replica.ledger;
         let site = &self.machines[state.machine].site;
         // The grantor has not received the newest license sets yet, so its reason may differ.
         if state.grantor.catalog_version() < ledger.catalog_version() {
@@ -414,14 +414,16 @@ impl SimWorld {
     ) {
         let now = self.clock_of(process);
         let state = &self.processes[process];
-        let ledger = &state.replica.ledger;
+        let ledger = &self.raft.nodes[process].replica.ledger;
         let site = &self.machines[state.machine].site;
         let is_in_sync = state.grantor.catalog_version() >= ledger.catalog_version()
             && state.grantor.synced_version() <= ledger.version();
         // If its clock stood still, the grantor can't tell how long the first answer to a repeated
         // request is still valid. Then it may deny the repeat.
-        let is_repeat = self.machines[state.machine].has_jumped
-            && received.request.is_some_and(|request| state.granted.contains(&request));
+        let is_repeat = self.health[state.machine].has_jumped
+            && received
+                .request
+                .is_some_and(|request| self.observed[process].granted.contains(&request));
         // A request that waits when the isolation begins is told to ask again.
         let has_waited = received.received_at < self.now;
         if received.lines.is_empty() || !is_in_sync || is_repeat || has_waited {

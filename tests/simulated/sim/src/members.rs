@@ -3,7 +3,7 @@
 //! Each change is a command in the replicated log, so it needs a leader.
 
 use leasehold_ledger::command::Command;
-use leasehold_ledger::id::{Epoch, NodeId};
+use leasehold_ledger::id::Epoch;
 use leasehold_machines::clock::{MS, TrueTime};
 use leasehold_machines::commands::removal_commands;
 
@@ -37,7 +37,7 @@ impl SimWorld {
             return;
         }
         self.event_counts.count("fault node removed");
-        self.machines[machine].is_removed = true;
+        self.health[machine].is_removed = true;
         let node = self.machines[machine].node;
         self.append(removal_commands(node).to_vec(), None);
         if self.raft.leader == self.machines[machine].process {
@@ -52,23 +52,17 @@ impl SimWorld {
         let host = &self.machines[machine];
         let has_duplicate =
             self.machines.iter().filter(|other| other.node == host.node).count() > 1;
-        if host.process.is_none() || host.is_removed || host.is_retired || has_duplicate {
+        if host.process.is_none() || !self.health[machine].is_member() || has_duplicate {
             return;
         }
         self.crash(machine);
         self.queue.push(self.now + downtime, SimEvent::Restart { machine });
         self.event_counts.count("fault disk lost, back as a new node");
-        // The machine gets the next unused node id.
-        let old_node = self.machines[machine].node;
-        let new_node =
-            NodeId(self.machines.iter().map(|other| other.node.0).max().unwrap_or(0) + 1);
-        let host = &mut self.machines[machine];
-        host.node = new_node;
-        host.disk = Default::default();
-        host.record = None;
-        host.health.replaced_at = Some(self.now);
-        host.predecessors.clear();
-        let admission = host.admission_commands();
+        let old_node = self.replace_node(machine);
+        self.raft.snapshots[machine] = Default::default();
+        self.health[machine].replaced_at = Some(self.now);
+        let new_node = self.machines[machine].node;
+        let admission = self.machines[machine].admission_commands();
         self.append([&removal_commands(old_node)[..], &admission].concat(), None);
         // Engines reach the new node at the address of the old one.
         for engine in &mut self.engines {
@@ -80,10 +74,10 @@ impl SimWorld {
 
     fn fence(&mut self, machine: MachineIndex) {
         let Some(machine) = self.resolve_victim(FaultTarget::Machine(machine)) else { return };
-        if self.machines[machine].is_removed {
+        if self.health[machine].is_removed {
             return;
         }
-        self.machines[machine].health.replaced_at = Some(self.now);
+        self.health[machine].replaced_at = Some(self.now);
         let node = self.machines[machine].node;
         // The operator says that the node is powered off only if no process runs with its id.
         let mut same_id = self.machines.iter().filter(|other| other.node == node);

@@ -11,8 +11,8 @@ use leasehold_machines::EngineRequest;
 use leasehold_machines::clock::{MS, SECOND, TrueTime};
 
 use crate::event::{
-    EngineEnvelope, EngineIndex, MachineIndex, ProcessIndex, RpcId, SimEngineResponse, SimEvent,
-    SimPeerMessage,
+    EngineEnvelope, EngineIndex, MachineIndex, ProcessEvent, ProcessIndex, RpcId,
+    SimEngineResponse, SimEvent,
 };
 use crate::plan::DelayRange;
 use crate::world::SimWorld;
@@ -91,11 +91,11 @@ impl SimWorld {
         &mut self,
         from: ProcessIndex,
         to: ProcessIndex,
-        message: SimPeerMessage,
+        message: ProcessEvent,
     ) {
         let from_machine = self.processes[from].machine;
         let to_machine = self.processes[to].machine;
-        let event = SimEvent::AtProcess { process: to, message };
+        let event = SimEvent::AtProcess(to, message);
         if from_machine == to_machine {
             // Messages within a machine are never lost, but they take some time.
             let at = self.now + self.rng.below(MS);
@@ -111,7 +111,7 @@ impl SimWorld {
         );
         if outcome.is_late_or_lost() {
             for machine in [from_machine, to_machine] {
-                self.machines[machine].health.last_message_fault_at = Some(self.now);
+                self.health[machine].last_message_fault_at = Some(self.now);
             }
         }
     }

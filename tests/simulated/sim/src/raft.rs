@@ -10,10 +10,12 @@
 
 use leasehold_ledger::command::{ActionOutcome, Command, CommandOutcome};
 use leasehold_ledger::id::NodeId;
-use leasehold_ledger::{Checkpoint, Ledger, check_transition};
+use leasehold_ledger::time::Moment;
+use leasehold_ledger::{Checkpoint, Ledger, Replica, check_transition};
+use leasehold_machines::LeaderTerm;
 use leasehold_machines::clock::{MS, SECOND, TrueTime};
 
-use crate::event::{MachineIndex, ProcessIndex, SimEvent};
+use crate::event::{MachineIndex, ProcessEvent, ProcessIndex, SimEvent};
 use crate::fault::{FaultTarget, SimFault};
 use crate::network::NetworkPeer;
 use crate::plan::FaultProfile;
@@ -39,6 +41,45 @@ pub(crate) struct AbstractRaft {
     leaderless_since: TrueTime,
     /// Nothing is committed before this time.
     pub(crate) stalled_until: TrueTime,
+    /// By process.
+    pub(crate) nodes: Vec<RaftNode>,
+    /// By machine: what its last process has saved.
+    pub(crate) snapshots: Vec<RaftSnapshot>,
+}
+
+/// What one process knows of the log and of its leader.
+#[derive(Debug, Default)]
+pub(crate) struct RaftNode {
+    pub(crate) replica: Replica,
+    /// The number of log entries that the process has applied.
+    pub(crate) applied: usize,
+    pub(crate) is_apply_scheduled: bool,
+    /// Set when the process has been elected: the term, and how many log entries it must apply
+    /// before its allocator starts.
+    pub(crate) elected: Option<(u64, usize)>,
+    pub(crate) leader_state: Option<LeaderTerm>,
+    /// The process that this one believes to be the leader.
+    pub(crate) leader: Option<ProcessIndex>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RaftSnapshot {
+    /// The number of log entries that `ledger` includes.
+    pub(crate) applied: usize,
+    pub(crate) ledger: Ledger,
+}
+
+impl RaftNode {
+    pub(crate) fn restore(snapshot: &RaftSnapshot, now: Moment) -> Self {
+        let mut node = Self { applied: snapshot.applied, ..Self::default() };
+        node.replica.install(snapshot.ledger.clone(), now);
+        node
+    }
+
+    /// The term of its allocator.
+    pub(crate) fn term(&self) -> Option<u64> {
+        self.leader_state.as_ref().map(|leader| leader.term)
+    }
 }
 
 #[derive(Debug)]
@@ -76,8 +117,11 @@ impl SimWorld {
         commands: Vec<Command>,
     ) {
         // The timeout of the proposal: it reports that the outcome is unknown.
-        let event = SimEvent::Proposed { process, term, token, index: None };
-        self.queue.push(self.now + COMMIT_TIMEOUT, event);
+        self.schedule(
+            self.now + COMMIT_TIMEOUT,
+            process,
+            ProcessEvent::Proposed { term, token, index: None },
+        );
         if self.raft.leader != Some(process) || self.raft.term != term {
             self.event_counts.count("fault proposal of a deposed leader");
             return;
@@ -105,7 +149,7 @@ impl SimWorld {
     /// Sometimes cuts a node off just when its lease is being ended. Then the last messages from
     /// and to the node are as close to the end of the lease as possible.
     fn partition_while_freezing(&mut self, node: NodeId) {
-        let machine = self.machines.iter().rposition(|machine| machine.node == node);
+        let machine = self.machine_of(node);
         let should_partition =
             self.plan.profile == FaultProfile::LongPartitions && self.rng.chance_per_mille(500);
         if !should_partition {
@@ -133,7 +177,7 @@ impl SimWorld {
         if !may_fail || !outcomes.iter().any(is_merge) || !self.rng.chance_per_mille(500) {
             return;
         }
-        let Some(machine) = self.machines.iter().rposition(|machine| machine.node == *node) else {
+        let Some(machine) = self.machine_of(*node) else {
             return;
         };
         let downtime = self.rng.below(2 * self.plan.timings.lease_ms) * MS;
@@ -185,7 +229,7 @@ impl SimWorld {
         }
         let at = self.now + self.rng.between(100, 3 * MS);
         let up_to = self.raft.committed;
-        self.queue.push(at, SimEvent::Apply { process: leader, up_to, by_snapshot: false });
+        self.schedule(at, leader, ProcessEvent::Apply { up_to, by_snapshot: false });
         for machine in self.members() {
             self.replicate_to(machine, leader);
         }
@@ -264,11 +308,11 @@ impl SimWorld {
 
     /// Machines whose processes are voters.
     pub(crate) fn members(&self) -> Vec<MachineIndex> {
-        let machines = self.machines.iter().enumerate();
-        machines
-            .filter(|(_, machine)| !machine.is_retired && !machine.is_removed)
-            .map(|(index, _)| index)
-            .collect()
+        (0..self.health.len()).filter(|machine| self.health[*machine].is_member()).collect()
+    }
+
+    pub(crate) fn leader_machine(&self) -> Option<MachineIndex> {
+        self.raft.leader.map(|leader| self.processes[leader].machine)
     }
 
     /// Whether messages pass between two machines in both directions.
@@ -281,8 +325,7 @@ impl SimWorld {
 
     /// The process on a machine, if it runs and is not paused.
     fn active_process(&self, machine: MachineIndex) -> Option<ProcessIndex> {
-        let process = self.machines[machine].process?;
-        (self.processes[process].paused_until <= self.now).then_some(process)
+        self.machines[machine].process.filter(|process| !self.is_paused(*process))
     }
 
     /// Whether this process is an active member, and is connected to a majority of the members.
@@ -390,7 +433,7 @@ impl SimWorld {
         let term = self.raft.term;
         let ready_at = self.raft.log.len();
         self.trace(|| format!("process {process} elected in term {term}"));
-        let winner = &mut self.processes[process];
+        let winner = &mut self.raft.nodes[process];
         winner.leader_state = None;
         winner.elected = Some((term, ready_at));
         winner.leader = Some(process);
@@ -403,7 +446,7 @@ impl SimWorld {
         if process == leader || !self.rng.chance_per_mille(600) {
             return;
         }
-        let follower = &mut self.processes[process];
+        let follower = &mut self.raft.nodes[process];
         follower.leader = Some(leader);
         follower.elected = None;
         if follower.leader_state.take().is_some() {
@@ -413,24 +456,24 @@ impl SimWorld {
 
     /// Schedules a member to apply the committed entries that it is missing.
     fn replicate_to(&mut self, machine: MachineIndex, leader: ProcessIndex) {
-        if self.machines[machine].is_retired || self.machines[machine].is_removed {
+        if !self.health[machine].is_member() {
             return;
         }
         let Some(process) = self.active_process(machine) else { return };
-        let missing_entries = self.raft.committed.saturating_sub(self.processes[process].applied);
+        let missing_entries = self.raft.committed.saturating_sub(self.raft.nodes[process].applied);
         let leader_machine = self.processes[leader].machine;
         if missing_entries == 0
-            || self.processes[process].is_apply_scheduled
+            || self.raft.nodes[process].is_apply_scheduled
             || !self.is_connected(leader_machine, machine)
         {
             return;
         }
-        self.processes[process].is_apply_scheduled = true;
+        self.raft.nodes[process].is_apply_scheduled = true;
         let by_snapshot =
             process != leader && missing_entries > 5 && self.rng.chance_per_mille(200);
         let max_lag = if self.rng.chance_per_mille(50) { 400 * MS } else { 15 * MS };
         let apply_at = self.now + self.rng.below(max_lag);
         let up_to = self.raft.committed;
-        self.queue.push(apply_at, SimEvent::Apply { process, up_to, by_snapshot });
+        self.schedule(apply_at, process, ProcessEvent::Apply { up_to, by_snapshot });
     }
 }

@@ -158,7 +158,7 @@ fn run_world(seed: u64, mutation: Option<Mutation>, is_traced: bool) -> SeedRepo
         event_counts: world.event_counts,
         lost_calls: world.lost_calls,
         over_issued: world.over_issued,
-        duration: world.now,
+        duration: world.cluster.now,
         trace: world.trace_lines.unwrap_or_default(),
     }
 }

@@ -5,11 +5,11 @@ use leasehold_ledger::command::Command;
 use leasehold_ledger::id::AllocationId;
 use leasehold_ledger::time::{Moment, Timings};
 use leasehold_ledger::{AllocationState, Catalog, FrozenLease, Replica, SetState};
+use leasehold_machines::AwaitedResponse;
 use leasehold_messages::PeerRequestKey;
 
 use crate::event::ProcessIndex;
 use crate::mutation::Mutation;
-use crate::process::AwaitedResponse;
 use crate::tenants::mutations;
 use crate::world::SimWorld;
 
@@ -75,7 +75,7 @@ impl SimWorld {
             return key;
         }
         let mut newest_seq = seq;
-        for awaited in self.processes[process].rpcs_in_flight.values() {
+        for (_, awaited) in self.awaited.iter().filter(|(rpc, _)| rpc.sender == process) {
             if let AwaitedResponse::ByGrantor(sent) = awaited
                 && let PeerRequestKey::Heartbeat { epoch: sent_epoch, seq: sent_seq } = *sent
                 && sent_epoch == epoch
@@ -111,7 +111,7 @@ impl SimWorld {
                 self.early_unfreezes(process, self.plan.min_lease_ms())
             }
             Some(Mutation::LeaseEndedByNewTimings) => {
-                let ledger = &self.processes[process].replica.ledger;
+                let ledger = &self.raft.nodes[process].replica.ledger;
                 if ledger.pending_timings_change().is_none() {
                     return;
                 }
@@ -120,13 +120,13 @@ impl SimWorld {
             }
             Some(Mutation::PromisesForgottenAtOnce) => {
                 let pending_change =
-                    self.processes[process].replica.ledger.pending_timings_change();
+                    self.raft.nodes[process].replica.ledger.pending_timings_change();
                 let finish =
                     pending_change.map(|(change, _)| Command::FinishTimingsChange { change });
                 finish.into_iter().collect()
             }
             Some(Mutation::HealthyNodeSuspected) => {
-                let leases = self.processes[process].replica.ledger.connected_leases();
+                let leases = self.raft.nodes[process].replica.ledger.connected_leases();
                 let trusted = leases.filter(|(_, lease)| !lease.is_suspected);
                 trusted
                     .map(|(node, lease)| Command::Suspect {
@@ -141,8 +141,7 @@ impl SimWorld {
         if commands.is_empty() {
             return;
         }
-        if let Some(leader_state) = &self.processes[process].leader_state {
-            let term = leader_state.term;
+        if let Some(term) = self.raft.nodes[process].term() {
             self.propose(process, term, FORGED_TOKEN, commands);
         }
     }
@@ -151,7 +150,7 @@ impl SimWorld {
     /// timings, and another `early_ms` before that.
     fn early_unfreezes(&self, process: ProcessIndex, early_ms: u64) -> Vec<Command> {
         let now = self.clock_of(process).steady;
-        let replica = &self.processes[process].replica;
+        let replica = &self.raft.nodes[process].replica;
         let Some(timings) = replica.ledger.timings() else { return Vec::new() };
         let is_due =
             |frozen_since: Moment| frozen_since + timings.unfreeze_after_ms() <= now + early_ms;
@@ -162,7 +161,7 @@ impl SimWorld {
 
     fn freezes_after(&self, process: ProcessIndex, after_ms: u64) -> Vec<Command> {
         let now = self.clock_of(process).steady;
-        let replica = &self.processes[process].replica;
+        let replica = &self.raft.nodes[process].replica;
         forged_freezes(replica, now, after_ms, self.plan.timings.lease_ms)
     }
 
@@ -170,7 +169,7 @@ impl SimWorld {
     /// however recent their heartbeats are.
     fn freezes_since_election(&self, process: ProcessIndex) -> Vec<Command> {
         let now = self.clock_of(process).steady;
-        let leader = &self.processes[process];
+        let leader = &self.raft.nodes[process];
         let wait_ms = self.plan.timings.end_lease_after_ms();
         if leader
             .leader_state
@@ -192,7 +191,7 @@ impl SimWorld {
     }
 
     fn frozen_allocations(&self, process: ProcessIndex, state: FrozenLease) -> Vec<AllocationId> {
-        let ledger = &self.processes[process].replica.ledger;
+        let ledger = &self.raft.nodes[process].replica.ledger;
         let frozen = ledger
             .allocations()
             .filter(|(_, allocation)| allocation.state == AllocationState::Frozen(state));

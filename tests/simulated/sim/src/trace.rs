@@ -10,7 +10,7 @@ impl SimWorld {
     /// Adds a line to the trace. `line` is called only if this run is traced.
     pub(crate) fn trace(&mut self, line: impl FnOnce() -> String) {
         if let Some(lines) = &mut self.trace_lines {
-            lines.push(format!("{:>12} µs  {}", self.now, line()));
+            lines.push(format!("{:>12} µs  {}", self.cluster.now, line()));
         }
     }
 
@@ -23,9 +23,7 @@ impl SimWorld {
                 format!("pool {id} is {feature} of {set}: {reserve} of {entitled} in reserve")
             });
         }
-        for process in
-            self.machines.iter().filter_map(|machine| machine.process).collect::<Vec<_>>()
-        {
+        for process in self.running_processes().collect::<Vec<_>>() {
             let report = self.processes[process].grantor.status().report;
             let GrantorReport { pools, held_back, waiting, .. } = report;
             self.trace(|| {

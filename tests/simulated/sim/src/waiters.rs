@@ -128,8 +128,8 @@ impl SimWorld {
                     if Some(attempt.item.request) == request.request && attempt.item.lines == request.lines)
             })
         };
-        let running = self.processes.iter().filter(|process| process.is_running);
-        let requests = running.flat_map(|process| process.requests.values());
+        let requests =
+            self.running_processes().flat_map(|process| self.observed[process].requests.values());
         for line in
             requests.filter(|request| !is_awaited(request)).flat_map(|request| &request.lines)
         {
@@ -230,7 +230,7 @@ impl SimWorld {
             if waited > 2 * (self.now - oldest) + OVERTAKE_MARGIN && self.could_serve(other, pools)
             {
                 self.event_counts.count("request overtaken by one at another node");
-                self.fairness.overtaken_at.entry((other, ticket)).or_insert(self.now);
+                self.fairness.overtaken_at.entry((other, ticket)).or_insert(self.cluster.now);
             }
         }
     }
@@ -243,7 +243,7 @@ impl SimWorld {
         line: &FeatureUnits,
     ) -> TrueTime {
         let mut oldest = served.received_at;
-        for waiting in self.processes[process].requests.values() {
+        for waiting in self.observed[process].requests.values() {
             if waiting.lines.iter().any(|other| other.feature == line.feature) {
                 oldest = oldest.min(waiting.received_at);
             }
@@ -279,7 +279,7 @@ impl SimWorld {
             let last =
                 self.fairness.last_denied.entry((process, line.feature.clone())).or_default();
             if last.0 < recently || denied.received_at < last.1 {
-                *last = (self.now, denied.received_at);
+                *last = (self.cluster.now, denied.received_at);
             }
         }
     }
@@ -307,10 +307,8 @@ impl SimWorld {
         process: ProcessIndex,
         line: &FeatureUnits,
     ) -> Option<(ResponseTicket, TrueTime)> {
-        let waiting = self.processes[process]
-            .requests
-            .iter()
-            .filter(|(_, request)| !request.lines.is_empty());
+        let waiting =
+            self.observed[process].requests.iter().filter(|(_, request)| !request.lines.is_empty());
         let (ticket, oldest) = waiting.min_by_key(|(_, request)| request.received_at)?;
         // A request queues for licenses only once it has its permits, or a new policy has lifted its cap.
         let competes = oldest.lines == [line.clone()]
@@ -325,7 +323,7 @@ impl SimWorld {
         overtaken.retain(|(process, ticket), at| {
             let state = &self.processes[*process];
             let is_ready = self.was_ready_since(state.machine, *at);
-            state.is_running && is_ready && state.requests.contains_key(ticket)
+            state.is_running && is_ready && self.observed[*process].requests.contains_key(ticket)
         });
         let starved = overtaken.iter().find(|(_, at)| **at + self.max_delivery_time() < self.now);
         let starved = starved.map(|((process, _), at)| (self.processes[*process].node, *at / MS));

@@ -5,8 +5,9 @@
 use leasehold_ledger::time::Moment;
 use leasehold_machines::clock::MS;
 
-use crate::event::{ProcessIndex, SimEvent};
-use crate::world::{SimWorld, UnobservedClockFaults};
+use crate::event::{ProcessEvent, ProcessIndex};
+use crate::health::UnobservedClockFaults;
+use crate::world::SimWorld;
 
 /// If a grantor asks to be woken again at once this often in a row, it is in a busy loop.
 const MAX_IDLE_WAKES: u32 = 50;
@@ -15,10 +16,9 @@ impl SimWorld {
     /// Schedules the next tick of a process, unless an earlier one is pending.
     pub(crate) fn set_wake(&mut self, process: ProcessIndex) {
         let now = self.now;
-        let machine = self.processes[process].machine;
-        let state = &mut self.processes[process];
+        let state = &mut self.cluster.processes[process];
         let mut next_wake = state.grantor.next_wake();
-        if let Some(leader_state) = &state.leader_state {
+        if let Some(leader_state) = &self.raft.nodes[process].leader_state {
             next_wake = next_wake.min(leader_state.allocator.next_wake());
         }
         if next_wake == Moment(u64::MAX) {
@@ -26,17 +26,18 @@ impl SimWorld {
             return;
         }
         // Timers have a resolution of a millisecond.
-        let at = self.machines[machine].clock.true_time_of(next_wake, now).max(now + MS);
+        let at =
+            self.cluster.machines[state.machine].clock.true_time_of(next_wake, now).max(now + MS);
         if state.wake_at.is_none_or(|pending| pending <= now || pending > at) {
             state.wake_at = Some(at);
-            self.queue.push(at, SimEvent::ProcessWake { process });
+            self.schedule(at, process, ProcessEvent::Wake);
         }
     }
 
     pub(crate) fn on_process_wake(&mut self, process: ProcessIndex) {
         let now = self.clock_of(process);
-        let state = &mut self.processes[process];
-        if state.wake_at.is_some_and(|at| at > self.now) {
+        let state = &mut self.cluster.processes[process];
+        if state.wake_at.is_some_and(|at| at > self.cluster.now) {
             // This event is stale: the timer was set again after it was scheduled.
             return;
         }
@@ -44,10 +45,11 @@ impl SimWorld {
         let mut has_ticked = false;
         if state.grantor.next_wake() <= now.steady {
             state.grantor.on_tick(now);
-            self.machines[state.machine].clock_faults = UnobservedClockFaults::default();
+            self.health[state.machine].clock_faults = UnobservedClockFaults::default();
             let is_due_again = state.grantor.next_wake() <= now.steady;
-            state.idle_wakes = if is_due_again { state.idle_wakes + 1 } else { 0 };
-            if state.idle_wakes > MAX_IDLE_WAKES {
+            let idle_wakes = &mut self.observed[process].idle_wakes;
+            *idle_wakes = if is_due_again { *idle_wakes + 1 } else { 0 };
+            if *idle_wakes > MAX_IDLE_WAKES {
                 self.record_violation(format!(
                     "the grantor of process {process} is in a busy loop"
                 ));
@@ -71,7 +73,7 @@ impl SimWorld {
         }
         let now = self.clock_of(process).steady;
         let overdue =
-            self.processes[process].requests.iter().find(|(_, request)| request.deadline < now);
+            self.observed[process].requests.iter().find(|(_, request)| request.deadline < now);
         if let Some((ticket, request)) = overdue {
             let late_ms = now.since(request.deadline);
             self.record_violation(format!(

@@ -1,27 +1,27 @@
 //! The state of one run of the discrete-event simulation, and its event loop. [`SimWorld`] holds
-//! the machines, their processes, the engines, the replicated log, and what the checks remember.
+//! a [`MemoryCluster`], the engines, the replicated log, and what the checks remember.
 //! `runner` creates one for each seed. The other modules add the event handlers and the checks as
 //! `impl SimWorld` blocks.
-//!
-//! A machine is a computer with a clock and a disk. A process is one run of a node on it. An engine
-//! is a client that checks out licenses for its calls.
 
-use leasehold_grantor::AutonomyRecord;
+use std::ops::{Deref, DerefMut};
+
 use leasehold_grantor::receipt::ReceiptKeyring;
-use leasehold_ledger::Ledger;
-use leasehold_ledger::command::Command;
+
 use leasehold_ledger::id::{NodeId, ProcessId, SiteName};
 use leasehold_ledger::time::Moment;
 use leasehold_machines::clock::{LocalClock, MS, NOON_TO_MIDNIGHT_MS, SECOND, TrueTime};
-use leasehold_machines::commands::{admission_commands, node_name, place_command, receipt_keys};
-use leasehold_machines::{EventQueue, NodeRole};
+use leasehold_machines::commands::{place_command, receipt_keys};
+use leasehold_machines::{ClusterMachine, EventQueue, MemoryCluster, NodeRole};
 
 use crate::checkers::CheckerNotes;
 use crate::engine::{EngineStage, NodeSlot, SimEngine};
 use crate::entitlements::EntitlementGenerator;
-use crate::event::{EngineIndex, FinalCheckStep, MachineIndex, ProcessIndex, RpcId, SimEvent};
+use crate::event::{
+    EngineIndex, FinalCheckStep, MachineIndex, ProcessEvent, ProcessIndex, SimEvent,
+};
 use crate::event_counts::EventCounts;
 use crate::failover::BackupWatch;
+use crate::fault_injection::Interruption;
 use crate::final_check::FinalCheck;
 use crate::health::MachineHealth;
 use crate::lease_checks::LeaseHistory;
@@ -29,8 +29,8 @@ use crate::message_mutations::ForgedState;
 use crate::mutation::Mutation;
 use crate::network::SimNetwork;
 use crate::plan::{FaultProfile, RunPlan};
-use crate::process::SimProcess;
-use crate::raft::AbstractRaft;
+use crate::process::ProcessObservations;
+use crate::raft::{AbstractRaft, RaftNode};
 use crate::rng::SeededRng;
 use crate::sdk::{SdkEvent, SdkProgram};
 use crate::tenants::TenantOracle;
@@ -39,15 +39,18 @@ use crate::waiters::FairnessTracker;
 
 #[derive(Debug)]
 pub(crate) struct SimWorld {
-    pub(crate) now: TrueTime,
+    pub(crate) cluster: MemoryCluster,
     pub(crate) queue: EventQueue<SimEvent>,
     pub(crate) rng: SeededRng,
     pub(crate) plan: RunPlan,
     pub(crate) event_counts: EventCounts,
     pub(crate) raft: AbstractRaft,
-    pub(crate) machines: Vec<SimMachine>,
-    /// All processes that ever ran, including those that have ended.
-    pub(crate) processes: Vec<SimProcess>,
+    /// By machine.
+    pub(crate) health: Vec<MachineHealth>,
+    /// By process.
+    pub(crate) interruptions: Vec<Interruption>,
+    /// By process.
+    pub(crate) observed: Vec<ProcessObservations>,
     pub(crate) engines: Vec<SimEngine>,
     pub(crate) sdk: Option<SdkProgram>,
     /// Whether all faults have ended, so that the final check has begun.
@@ -76,57 +79,19 @@ pub(crate) struct SimWorld {
     pub(crate) backup_watch: BackupWatch,
     pub(crate) final_check: FinalCheck,
     pub(crate) is_finished: bool,
-    last_rpc_id: RpcId,
 }
 
-/// A computer: its clock and its disk outlive its processes.
-#[derive(Debug)]
-pub(crate) struct SimMachine {
-    pub(crate) node: NodeId,
-    pub(crate) site: SiteName,
-    pub(crate) role: NodeRole,
-    pub(crate) clock: LocalClock,
-    pub(crate) process: Option<ProcessIndex>,
-    pub(crate) disk: SimDisk,
-    pub(crate) record: Option<AutonomyRecord>,
-    /// The processes that the next one on this machine will report as ended.
-    pub(crate) predecessors: Vec<ProcessId>,
-    /// Another machine has taken over its node id.
-    pub(crate) is_retired: bool,
-    pub(crate) is_removed: bool,
-    /// What happened to the clocks since the grantor last read them.
-    pub(crate) clock_faults: UnobservedClockFaults,
-    /// Whether the wall clock ran ahead of the steady one since the process started, as after a
-    /// suspend.
-    pub(crate) has_jumped: bool,
-    /// The machine applies no log entries before this time.
-    pub(crate) apply_stalled_until: TrueTime,
-    pub(crate) health: MachineHealth,
-}
+impl Deref for SimWorld {
+    type Target = MemoryCluster;
 
-/// What the last process of a machine has saved.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct SimDisk {
-    /// The number of log entries that `ledger` includes.
-    pub(crate) applied: usize,
-    pub(crate) ledger: Ledger,
-}
-
-/// Clock faults since the grantor last read the clocks. A wall clock that is set back can hide that
-/// the steady clock stood still, so the simulator never injects both between two readings.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct UnobservedClockFaults {
-    pub(crate) stood_still: bool,
-    pub(crate) was_set_back: bool,
-}
-
-impl SimMachine {
-    pub(crate) fn is_witness(&self) -> bool {
-        self.role == NodeRole::Witness
+    fn deref(&self) -> &MemoryCluster {
+        &self.cluster
     }
+}
 
-    pub(crate) fn admission_commands(&self) -> Vec<Command> {
-        admission_commands(self.node, node_name(self.node), &self.site, self.role)
+impl DerefMut for SimWorld {
+    fn deref_mut(&mut self) -> &mut MemoryCluster {
+        &mut self.cluster
     }
 }
 
@@ -136,13 +101,14 @@ impl SimWorld {
         let plan = RunPlan::new(seed, &mut rng);
         let entitlements = EntitlementGenerator::new(&plan);
         let mut world = Self {
-            now: 0,
+            cluster: MemoryCluster::default(),
             queue: EventQueue::default(),
             rng,
             event_counts: EventCounts::default(),
             raft: AbstractRaft::default(),
-            machines: Vec::new(),
-            processes: Vec::new(),
+            health: Vec::new(),
+            interruptions: Vec::new(),
+            observed: Vec::new(),
             engines: Vec::new(),
             sdk: None,
             is_healed: false,
@@ -164,7 +130,6 @@ impl SimWorld {
             backup_watch: BackupWatch::default(),
             final_check: FinalCheck::default(),
             is_finished: false,
-            last_rpc_id: 0,
             plan,
         };
         world.build();
@@ -177,11 +142,8 @@ impl SimWorld {
             let site = self.entitlements.site(index % self.plan.sites);
             let node = NodeId(index as u64 + 1);
             let is_witness = self.plan.witness == Some(index);
-            self.add_machine(
-                node,
-                site,
-                if is_witness { NodeRole::Witness } else { NodeRole::Granting },
-            );
+            let role = if is_witness { NodeRole::Witness } else { NodeRole::Granting };
+            self.add_machine(node, site, role);
         }
         // An additional engine asks for all free units in the final check.
         for engine in 0..=self.plan.engines {
@@ -189,7 +151,7 @@ impl SimWorld {
         }
         self.start_sdk();
         let mut bootstrap =
-            self.entitlements.bootstrap_commands(&self.plan, &self.machines, &mut self.rng);
+            self.entitlements.bootstrap_commands(&self.plan, &self.cluster.machines, &mut self.rng);
         if self.plan.has_floating_autonomy {
             self.event_counts.count("run with an autonomy without a home");
             bootstrap.push(place_command(
@@ -203,7 +165,7 @@ impl SimWorld {
         self.append(bootstrap, None);
         self.commit_next();
         for machine in 0..self.machines.len() {
-            self.start_process(machine, Vec::new());
+            self.start_process(machine);
         }
         self.queue.push(0, SimEvent::RaftTick);
         for (at, fault) in std::mem::take(&mut self.plan.faults) {
@@ -226,22 +188,9 @@ impl SimWorld {
             let skip_ms = (half_days * NOON_TO_MIDNIGHT_MS).saturating_sub(at / MS);
             clock.step_wall(i64::try_from(skip_ms).unwrap_or(0));
         }
-        self.machines.push(SimMachine {
-            node,
-            site,
-            role,
-            clock,
-            process: None,
-            disk: SimDisk::default(),
-            record: None,
-            predecessors: Vec::new(),
-            is_retired: false,
-            is_removed: false,
-            clock_faults: UnobservedClockFaults::default(),
-            has_jumped: false,
-            apply_stalled_until: 0,
-            health: MachineHealth::default(),
-        });
+        self.machines.push(ClusterMachine::new(node, site, role, clock));
+        self.health.push(MachineHealth::default());
+        self.raft.snapshots.push(Default::default());
         self.machines.len() - 1
     }
 
@@ -268,7 +217,7 @@ impl SimWorld {
         let site = self.entitlements.site(engine % self.plan.sites);
         // The engine prefers the nodes of its own site. Otherwise, their order is random.
         let mut nodes: Vec<(bool, u64, NodeId)> = Vec::new();
-        for machine in &self.machines {
+        for machine in &self.cluster.machines {
             let is_remote = machine.site != site;
             let random_rank = self.rng.below(1_000);
             nodes.push((is_remote, random_rank, machine.node));
@@ -292,33 +241,18 @@ impl SimWorld {
         self.set_engine_wake(engine);
     }
 
-    /// Starts a process on a machine, from what is on its disk. The process knows that
-    /// `ended_processes` have ended.
-    pub(crate) fn start_process(&mut self, machine: MachineIndex, ended_processes: Vec<ProcessId>) {
-        let process = self.processes.len();
-        let id = ProcessId(self.rng.bytes16());
-        let mut new_process = SimProcess::new(machine, &self.machines[machine], id);
-        let host = &mut self.machines[machine];
-        host.clock.unfreeze(self.now);
-        host.clock_faults = UnobservedClockFaults::default();
-        host.has_jumped = false;
-        host.health.started_at = self.now;
-        new_process.ended_predecessors.clone_from(&ended_processes);
-        new_process.applied = host.disk.applied;
-        new_process.replica.install(host.disk.ledger.clone(), host.clock.moment(self.now));
-        host.process = Some(process);
-        host.predecessors = ended_processes;
-        host.predecessors.push(id);
-        self.processes.push(new_process);
+    /// Starts a process on a machine, from what is on its disk.
+    pub(crate) fn start_process(&mut self, machine: MachineIndex) {
+        let process = self.cluster.spawn(machine, ProcessId(self.rng.bytes16()));
+        self.cluster.machines[machine].clock.unfreeze(self.cluster.now);
+        self.health[machine].on_start(self.cluster.now);
+        let node = RaftNode::restore(&self.raft.snapshots[machine], self.now_at(machine).steady);
+        self.raft.nodes.push(node);
+        self.interruptions.push(Interruption::default());
+        self.observed.push(ProcessObservations::default());
         self.load_record(process, machine);
         self.trace(|| format!("process {process} starts on machine {machine}"));
-        self.queue.push(self.now, SimEvent::RefreshView { process });
-    }
-
-    /// The process that runs with this node id. If there are two, this is the newer one.
-    pub(crate) fn process_of(&self, node: NodeId) -> Option<ProcessIndex> {
-        let machine = self.machines.iter().rev().find(|machine| machine.node == node)?;
-        machine.process
+        self.schedule(self.now, process, ProcessEvent::RefreshView);
     }
 
     /// The machine that an engine reaches at the address of the node in `slot` of its list. If two
@@ -336,9 +270,8 @@ impl SimWorld {
         }
     }
 
-    pub(crate) fn next_rpc_id(&mut self) -> RpcId {
-        self.last_rpc_id += 1;
-        self.last_rpc_id
+    pub(crate) fn schedule(&mut self, at: TrueTime, process: ProcessIndex, event: ProcessEvent) {
+        self.queue.push(at, SimEvent::AtProcess(process, event));
     }
 
     /// Runs to the end, or to the first violation.
@@ -346,7 +279,7 @@ impl SimWorld {
         while self.violation.is_none() {
             let Some((at, event)) = self.queue.pop() else { return };
             self.now = at;
-            if !self.defer_or_drop(at, &event) {
+            if !self.defer_or_drop(&event) {
                 self.handle(event);
             }
             if self.is_finished {
@@ -357,18 +290,11 @@ impl SimWorld {
 
     /// Defers an event of a paused process until it continues, and drops one of a process that has
     /// ended. Returns whether it did either.
-    fn defer_or_drop(&mut self, at: TrueTime, event: &SimEvent) -> bool {
+    fn defer_or_drop(&mut self, event: &SimEvent) -> bool {
         let process = match event {
             SimEvent::AtMachine { machine, .. }
             | SimEvent::Sdk(SdkEvent::AtMachine { machine, .. }) => self.machines[*machine].process,
-            SimEvent::AtProcess { process, .. }
-            | SimEvent::PeerTimeout { process, .. }
-            | SimEvent::ProcessWake { process }
-            | SimEvent::Apply { process, .. }
-            | SimEvent::RefreshView { process }
-            | SimEvent::Stop { process, .. }
-            | SimEvent::RecordSaved { process, .. }
-            | SimEvent::Proposed { process, .. } => Some(*process),
+            SimEvent::AtProcess(process, _) => Some(*process),
             SimEvent::AtEngine { .. }
             | SimEvent::EngineTimeout { .. }
             | SimEvent::EngineWake { .. }
@@ -386,9 +312,9 @@ impl SimWorld {
         if !self.processes[process].is_running {
             return true;
         }
-        let is_paused = self.processes[process].paused_until > at;
+        let is_paused = self.is_paused(process);
         if is_paused {
-            self.processes[process].backlog.push(event.clone());
+            self.interruptions[process].backlog.push(event.clone());
         }
         is_paused
     }
@@ -404,13 +330,11 @@ impl SimWorld {
                     None => self.refuse_connection(from, message.rpc_id, machine),
                 }
             }
-            SimEvent::AtProcess { process, message } => self.on_peer_message(process, message),
+            SimEvent::AtProcess(process, event) => self.handle_at_process(process, event),
             SimEvent::AtEngine { engine, rpc_id, response } => {
                 self.on_engine_response(engine, rpc_id, response)
             }
-            SimEvent::PeerTimeout { process, rpc_id } => self.on_peer_timeout(process, rpc_id),
             SimEvent::EngineTimeout { engine, rpc_id } => self.on_engine_timeout(engine, rpc_id),
-            SimEvent::ProcessWake { process } => self.on_process_wake(process),
             SimEvent::EngineWake { engine } => self.on_engine_wake(engine),
             SimEvent::LastRenewalDue { engine, call } => self.send_last_renewal(engine, call),
             SimEvent::Resume { process } => {
@@ -420,25 +344,33 @@ impl SimWorld {
             SimEvent::Sdk(event) => self.on_sdk_event(event),
             SimEvent::RaftTick => self.on_raft_tick(),
             SimEvent::Commit { term, index } => self.on_commit(term, index),
-            SimEvent::Apply { process, up_to, by_snapshot } => {
-                self.on_apply(process, up_to, by_snapshot);
-            }
-            SimEvent::RefreshView { process } => self.on_refresh_view(process),
-            SimEvent::Proposed { process, term, token, index } => {
-                self.on_proposed(process, term, token, index);
-            }
             SimEvent::Fault(fault) => {
                 self.on_fault(&fault);
                 self.update_health();
             }
-            SimEvent::Stop { process, downtime } => {
-                self.stop(process, downtime);
-                self.update_health();
-            }
-            SimEvent::RecordSaved { process, record } => self.on_record_saved(process, &record),
             SimEvent::Restart { machine } => self.on_restart(machine),
             SimEvent::Retire { machine } => self.crash(machine),
             SimEvent::FinalCheck(step) => self.on_final_check(step),
+        }
+    }
+
+    fn handle_at_process(&mut self, process: ProcessIndex, event: ProcessEvent) {
+        match event {
+            ProcessEvent::Request(rpc, request) => self.on_peer_request(process, rpc, request),
+            ProcessEvent::Response(rpc, response) => self.on_peer_response(rpc, response),
+            ProcessEvent::Wake => self.on_process_wake(process),
+            ProcessEvent::Apply { up_to, by_snapshot } => {
+                self.on_apply(process, up_to, by_snapshot)
+            }
+            ProcessEvent::RefreshView => self.on_refresh_view(process),
+            ProcessEvent::Proposed { term, token, index } => {
+                self.on_proposed(process, term, token, index)
+            }
+            ProcessEvent::Stop { downtime } => {
+                self.stop(process, downtime);
+                self.update_health();
+            }
+            ProcessEvent::RecordSaved(record) => self.on_record_saved(process, &record),
         }
     }
 

@@ -150,7 +150,7 @@ fn preallocate_at_home_sites(pools: usize) -> (Vec<usize>, Duration) {
     let mut idle_rounds = 0;
     while idle_rounds < 5 {
         let entries = cluster.hooks.preallocations.len();
-        cluster.now_ms += 1_000;
+        cluster.skip(1_000);
         longest = longest.max(cluster.leader_tick_cost());
         cluster.tick(0);
         idle_rounds =
@@ -214,7 +214,7 @@ fn cost_of_each_step_by_number_of_nodes_and_pools() {
             reading + cluster.call_cost(|grantor, now| grantor.on_view(now, &view))
         });
         let tick = median_us(201, || {
-            cluster.now_ms += 100;
+            cluster.skip(100);
             let cost = cluster.leader_tick_cost();
             cluster.run_until_idle();
             cost
@@ -305,11 +305,11 @@ fn longest_steps(checkouts: usize) -> Vec<(&'static str, Duration)> {
     });
     steps.push(("status, usage, and a view of the ledger", reading));
     let heartbeat = max_duration(10, |_| {
-        cluster.now_ms += 1_000;
+        cluster.skip(1_000);
         cluster.step_cost(Grantor::on_tick)
     });
     steps.push(("tick with a heartbeat", heartbeat));
-    cluster.now_ms += 2 * TTL_MS;
+    cluster.skip(2 * TTL_MS);
     let expiry = max_duration(250, |_| cluster.call_cost(Grantor::on_tick));
     steps.push(("tick after a pause in which all expired", expiry));
     let mut discarded = None;
@@ -424,7 +424,7 @@ impl MeasuredCluster {
 
     /// One idle member's heartbeat, if those of all share a log entry.
     fn heartbeat_cost(&mut self) -> Duration {
-        self.now_ms += 1_000;
+        self.skip(1_000);
         self.step_cost(Grantor::on_tick);
         let ledger = self.ledger();
         let idle_members = ledger.leases().filter(|(node, _)| *node != NodeId(1));

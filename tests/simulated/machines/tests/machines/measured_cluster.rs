@@ -1,4 +1,4 @@
-//! A test fixture for `costs`, `scale`, `queues` and `many_tenants`: a [`MemoryCluster`] whose time
+//! A test fixture for `costs`, `scale`, `queues` and `many_tenants`: a [`FixedDelayDriver`] whose time
 //! passes in ticks, and that measures the CPU time of each part.
 
 use std::collections::BTreeMap;
@@ -13,9 +13,10 @@ use leasehold_ledger::id::{ClientId, FeatureId, NodeId, PoolId, RequestId};
 use leasehold_ledger::time::{Now, Timings};
 use leasehold_machines::commands::{parse, production_sets};
 use leasehold_machines::{
-    ClusterDelays, ClusterHooks, ClusterSetup, EngineRequest, MemoryCluster, NodeRole, tick_if_due,
+    ClusterDelays, ClusterHooks, ClusterSetup, EngineRequest, FixedDelayDriver, LeaderRequest,
+    NodeRequest, NodeRole, tick_if_due,
 };
-use leasehold_messages::{FeatureUnits, PeerRequest, ResponseTicket};
+use leasehold_messages::{FeatureUnits, ResponseTicket};
 use leasehold_types::entitlement::LicenseSet;
 use rustix::time::{ClockId, clock_gettime};
 
@@ -25,7 +26,7 @@ pub(crate) const RENEWAL_BATCH_SIZE: usize = 512;
 
 /// By default, messages between these nodes arrive at once, and commits take no time.
 pub(crate) struct MeasuredCluster {
-    cluster: MemoryCluster<CostMeter>,
+    cluster: FixedDelayDriver<CostMeter>,
     last_ticket: ResponseTicket,
     /// Responses to engines that no test has taken yet.
     pub(crate) responses: BTreeMap<ResponseTicket, GrantorResponse>,
@@ -79,19 +80,18 @@ impl ClusterHooks for CostMeter {
         self.ledger_cost += cpu_time_of(work);
     }
 
-    fn on_recall(&mut self) {
-        self.recalls += 1;
-    }
-
     fn on_entry(&mut self, _: &Ledger, commands: &mut [Command]) {
         if commands.iter().any(|command| matches!(command, Command::Allocate { .. })) {
             self.preallocations.push(commands.len());
         }
     }
 
-    fn on_request(&mut self, _: u64, ledger: &Ledger, request: &mut PeerRequest, _: bool) {
-        self.hand_overs += usize::from(matches!(request, PeerRequest::HandOver { .. }));
-        let PeerRequest::Operate(operation) = request else { return };
+    fn on_request(&mut self, _: u64, ledger: &Ledger, request: &mut NodeRequest, _: bool) {
+        self.recalls += usize::from(matches!(request, NodeRequest::Recall(..)));
+        self.hand_overs += usize::from(request.is_hand_over());
+        let NodeRequest::ToLeader(LeaderRequest::Operate { operation, .. }) = request else {
+            return;
+        };
         self.max_operation_actions = self.max_operation_actions.max(operation.actions.len());
         for action in &operation.actions {
             self.reclaims += usize::from(matches!(action, AllocationAction::Reclaim { .. }));
@@ -104,7 +104,7 @@ impl ClusterHooks for CostMeter {
 }
 
 impl Deref for MeasuredCluster {
-    type Target = MemoryCluster<CostMeter>;
+    type Target = FixedDelayDriver<CostMeter>;
 
     fn deref(&self) -> &Self::Target {
         &self.cluster
@@ -137,7 +137,7 @@ impl MeasuredCluster {
         sets: Vec<LicenseSet>,
     ) -> Self {
         let setup = ClusterSetup { start_ms: 1_000, timings, ..ClusterSetup::default() };
-        let mut cluster = MemoryCluster::bootstrap(CostMeter::default(), setup);
+        let mut cluster = FixedDelayDriver::bootstrap(setup);
         sites.for_each(|site| cluster.add_node(None, &site, NodeRole::Granting));
         cluster.install(sets);
         // Tests use small numbers for tickets of their own.
@@ -148,15 +148,15 @@ impl MeasuredCluster {
 
     /// Lets `ms` pass in ticks, and performs all effects after each tick.
     pub(crate) fn advance(&mut self, ms: u64) {
-        let until = self.now_ms + ms;
-        while self.now_ms < until {
+        let until = self.now_ms() + ms;
+        while self.now_ms() < until {
             self.tick(TICK_MS);
         }
     }
 
     /// Lets `ms` pass in one step. A machine that has nothing to do costs nothing.
     pub(crate) fn tick(&mut self, ms: u64) {
-        self.now_ms += ms;
+        self.skip(ms);
         while self.handle_due_event() {}
         self.tick_due_machines();
         self.run_until_idle();
@@ -270,7 +270,7 @@ impl MeasuredCluster {
     /// over 10 s, a third of a checkout's lifetime. Each engine tries `nodes` round-robin until one
     /// of them renews. Returns how many calls are not renewed after `ms`.
     pub(crate) fn move_calls(&mut self, nodes: &[u64], receipts: &[Vec<u8>], ms: u64) -> usize {
-        let started_at = self.now_ms;
+        let started_at = self.now_ms();
         let first_renewal_at = |index: usize| started_at + (10_000 * index / receipts.len()) as u64;
         let mut calls: Vec<MovingCall> = (0..receipts.len())
             .map(|index| MovingCall {
@@ -279,12 +279,12 @@ impl MeasuredCluster {
                 stage: RenewalStage::SendAt(first_renewal_at(index)),
             })
             .collect();
-        while !calls.is_empty() && self.now_ms < started_at + ms {
+        while !calls.is_empty() && self.now_ms() < started_at + ms {
             calls.retain_mut(|call| !self.poll_renewal(call, nodes.len()));
             for batch in calls.chunks_mut(RENEWAL_BATCH_SIZE) {
                 for call in batch {
                     if let RenewalStage::SendAt(at) = call.stage
-                        && at <= self.now_ms
+                        && at <= self.now_ms()
                     {
                         let ticket = self.new_tickets(1).start;
                         let node = nodes[call.attempts % nodes.len()];
@@ -311,7 +311,7 @@ impl MeasuredCluster {
                 assert!(denial.retry_after_ms > 0, "a node denied a running call permanently");
                 let has_tried_all_nodes = call.attempts.is_multiple_of(nodes);
                 let pause_ms = if has_tried_all_nodes { denial.retry_after_ms } else { 0 };
-                call.stage = RenewalStage::SendAt(self.now_ms + pause_ms);
+                call.stage = RenewalStage::SendAt(self.now_ms() + pause_ms);
             }
             Some(other) => panic!("{other:?}"),
             None => {}

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use leasehold_grantor::message::{CheckoutItem, GrantorResponse};
 use leasehold_ledger::id::{ClientId, PoolId};
-use leasehold_machines::{ClusterMachine, EngineRequest};
+use leasehold_machines::{ClusterProcess, EngineRequest};
 use leasehold_messages::{DenialKind, ResponseTicket};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -143,13 +143,12 @@ impl QueueHarness {
     fn record_free_units(&mut self) {
         for feature in 0..FEATURES {
             let pool = PoolId(u32::try_from(feature).unwrap());
-            let at_grantor = |machine: &ClusterMachine| {
-                let report = machine.grantor.as_ref().unwrap().status().report;
-                (machine.id.0, report.pool_use(pool).free)
+            let at_grantor = |process: &ClusterProcess| {
+                (process.node.0, process.grantor.status().report.pool_use(pool).free)
             };
             let reserve = self.cluster.ledger().reserve(pool).get();
             for (place, free) in
-                self.cluster.machines.iter().map(at_grantor).chain([(RESERVE, reserve)])
+                self.cluster.processes.iter().map(at_grantor).chain([(RESERVE, reserve)])
             {
                 if free == 0 {
                     self.free_since.remove(&(feature, place));

@@ -162,7 +162,7 @@ fn the_cost_of_substituted_calls_grows_with_their_number() {
     assert_subquadratic("unanswered hand-overs", 1_000, |calls| {
         let mut cluster = MeasuredCluster::new(2, 1, 4 * calls as u64);
         let receipts = cluster.check_out(1, calls, &[0]);
-        cluster.machines[0].link = MachineLink::OnlyToLeader;
+        cluster.hosts[0].link = MachineLink::OnlyToLeader;
         cluster.reset_measurements();
         for batch in receipts.chunks(RENEWAL_BATCH_SIZE) {
             cluster.renew(2, batch);

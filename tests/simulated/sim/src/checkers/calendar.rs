@@ -2,11 +2,11 @@
 //! has given to wall clocks, and not by the ledger's day.
 
 use leasehold_grantor::receipt::Receipt;
+use leasehold_machines::ClusterProcess;
 use leasehold_machines::clock::{MS, SECOND, TrueTime};
 
 use crate::entitlements::{ENDING_TERM, NEXT_TERM};
 use crate::event::ProcessIndex;
-use crate::process::SimProcess;
 use crate::world::SimWorld;
 
 /// A new leader first waits three heartbeats for the clocks of the others. Then it commits the day, and a
@@ -38,7 +38,8 @@ impl SimWorld {
             pools.any(|pool| pool.spec.set.as_str() == name)
         };
         let WallSteps { forward, back } = self.notes.wall_steps;
-        let SimProcess { machine, replica, grantor, .. } = &self.processes[process];
+        let ClusterProcess { machine, grantor, .. } = &self.processes[process];
+        let replica = &self.raft.nodes[process].replica;
         // A node with a fault may not have heard of the end.
         let is_late = has_set(ENDING_TERM)
             && ends_at + back < noticed_at

@@ -66,8 +66,7 @@ impl SimWorld {
     /// Since when no fault has kept the engine's requests from a running process on this machine.
     fn reached_since(&self, engine: EngineIndex, machine: MachineIndex) -> Option<TrueTime> {
         let link = NetworkPeer::Engine(self.link_owner(engine));
-        let since = self.machines[machine]
-            .health
+        let since = self.health[machine]
             .awake_since?
             .max(self.network.partitions.partitioned_until(link, NetworkPeer::Machine(machine)))
             .max(self.engines[engine].last_message_fault_at.unwrap_or(0));
@@ -133,10 +132,10 @@ impl SimWorld {
         to: MachineIndex,
         receipt: &Receipt,
     ) -> Option<TrueTime> {
-        let health = &self.machines[holder].health;
+        let health = &self.health[holder];
         let autonomy_ms = self.longest_autonomy_ms(receipt);
         // The leader that ends a lease may be new, and listens first.
-        let leader_since = self.machines[to].health.healthy_since?;
+        let leader_since = self.health[to].healthy_since?;
         let ends_after = |silent_since: TrueTime| {
             let lease_ms = self.plan.timings.lease_ms.max(autonomy_ms);
             let from = silent_since.max(leader_since);
@@ -161,21 +160,22 @@ impl SimWorld {
         let from_machine = self.network.last_arrival.iter().filter(|((from, to), _)| {
             *from == NetworkPeer::Machine(machine) && matches!(to, NetworkPeer::Machine(_))
         });
-        let may_be_late = self.machines[machine].health.last_message_fault_at.is_some();
+        let may_be_late = self.health[machine].last_message_fault_at.is_some();
         from_machine.map(|(_, at)| *at).max().filter(|_| may_be_late).unwrap_or(0)
     }
 
     /// Whether the call has unlimited units that a running `holder` gives to no other node: those of a
     /// backup set for its own site, or any while it waits for the calls of its crashed predecessor.
     fn keeps_units(&self, holder: MachineIndex, to: MachineIndex, call: &LicensedCall) -> bool {
+        let health = &self.health[holder];
         let (holder, to) = (&self.machines[holder], &self.machines[to]);
         let has_just_started =
-            holder.health.started_at + self.license_time() + self.move_margin() > call.renewed_at;
+            health.started_at + self.license_time() + self.move_margin() > call.renewed_at;
         self.sets_of(&call.content).any(|(name, set)| {
             self.notes.longest_autonomy_ms.get(name) == Some(&UNLIMITED_AUTONOMY_MS)
-                && holder.health.silent_since.is_none()
+                && health.silent_since.is_none()
                 && ((set.kind == SetKind::Backup && holder.site != to.site)
-                    || (holder.health.started_at > 0 && has_just_started))
+                    || (health.started_at > 0 && has_just_started))
         })
     }
 
@@ -189,7 +189,7 @@ impl SimWorld {
     /// The call's own node needs no quorum if all of its units have an autonomy there.
     fn chance_by_autonomy(&self, machine: MachineIndex, call: &LicensedCall) -> Option<Chance> {
         let host = &self.machines[machine];
-        let health = &host.health;
+        let health = &self.health[machine];
         let autonomy_here = |(_, set): (&SetName, &SetRecord)| {
             let applies =
                 set.home.as_ref().is_none_or(|home| *home == host.site) && !host.is_witness();
@@ -197,7 +197,7 @@ impl SimWorld {
         };
         let autonomy_ms = self.sets_of(&call.content).map(autonomy_here).min()?;
         let knows_terms = self.notes.terms_changed_at + NOTICE_TIME <= health.last_ready_at?;
-        let is_undisturbed = !host.is_removed
+        let is_undisturbed = !health.is_removed
             && health
                 .replaced_at
                 .is_none_or(|at| at < call.renewed_at && Some(at) < health.last_ready_at)
@@ -208,7 +208,7 @@ impl SimWorld {
             Some(self.now + self.move_margin()) < health.last_ready_at.map(|at| at + granted)
                 && health.started_at < call.renewed_at
                 && Some(health.started_at) < health.last_ready_at
-                && !host.has_jumped
+                && !health.has_jumped
         };
         let lasts = autonomy_ms == UNLIMITED_AUTONOMY_MS || has_time_left();
         if machine != call.machine || !knows_terms || !is_undisturbed || !lasts {

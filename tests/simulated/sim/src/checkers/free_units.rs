@@ -66,7 +66,7 @@ impl SimWorld {
             for (_, levels) in free.since.iter_mut().filter(|(key, _)| key.1 == *feature) {
                 levels.truncate(levels.len().saturating_sub((*units).try_into().unwrap_or(0)));
             }
-            free.taken_at.insert(feature.clone(), self.now);
+            free.taken_at.insert(feature.clone(), self.cluster.now);
             let kept = free.kept.entry((machine, feature.clone())).or_default();
             *kept = kept.saturating_sub(*units);
         }
@@ -97,7 +97,7 @@ impl SimWorld {
         let is_isolated = self.plan.loses_site
             && self.plan.heal_at + SECOND <= rpc.sent_at
             && self.raft.leader.is_none();
-        let (ledger, site) = (&self.raft.ledger, &self.machines[machine].site);
+        let (ledger, site) = (&self.raft.ledger, &self.cluster.machines[machine].site);
         for line in receipt.lines.iter() {
             let Some(Pool { spec, .. }) = ledger.pools().get(&line.pool.whole()) else { continue };
             let Some(set) = ledger.sets().get(&spec.set) else { continue };
@@ -111,7 +111,7 @@ impl SimWorld {
             let free = &mut self.notes.free;
             if is_free {
                 let levels = free.since.entry((site.clone(), spec.feature.clone())).or_default();
-                levels.extend((0..line.units.get()).map(|_| self.now));
+                levels.extend((0..line.units.get()).map(|_| self.cluster.now));
             }
             if is_isolated && set.is_unlimited() {
                 *free.kept.entry((machine, spec.feature.clone())).or_default() += line.units.get();

@@ -80,7 +80,7 @@ impl SimWorld {
             return;
         }
         let (ledger, notes) = (&self.raft.ledger, &mut self.notes);
-        notes.terms_changed_at = self.now;
+        notes.terms_changed_at = self.cluster.now;
         notes.free.forget();
         for (id, pool) in ledger.pools() {
             let most = notes.most_units.entry(*id).or_default();
@@ -102,12 +102,12 @@ impl SimWorld {
         if !is_held {
             self.notes.delayed_renewal_at.insert(receipt.node, self.now);
         }
-        let issuer = self.machines.iter().rposition(|other| other.node == receipt.node);
+        let issuer = self.machine_of(receipt.node);
         let can_fetch = issuer.is_some_and(|issuer| self.is_connected(machine, issuer));
         let arrivals = self.notes.arrivals.entry(receipt.checkout).or_default();
         let earlier = arrivals.get(&machine).and_then(|arrival| arrival.could_fetch_at);
-        let could_fetch_at = can_fetch.then_some(self.now).or(earlier);
-        arrivals.insert(machine, Arrival { at: self.now, could_fetch_at });
+        let could_fetch_at = can_fetch.then_some(self.cluster.now).or(earlier);
+        arrivals.insert(machine, Arrival { at: self.cluster.now, could_fetch_at });
     }
 
     /// Whether a renewal has arrived at another machine, and so may have moved the call.
@@ -130,7 +130,7 @@ impl SimWorld {
         };
         let Ok(receipt) = self.receipt_keys.open(receipt) else { return };
         // The first receipt of a checkout answers the request for it.
-        let request = &self.processes[process].requests[ticket];
+        let request = &self.observed[process].requests[ticket];
         let is_first = !self.notes.requested.contains_key(&receipt.checkout);
         self.notes.requested.entry(receipt.checkout).or_insert_with(|| request.lines.clone());
         self.check_receipt_covers_call(&receipt);

@@ -67,7 +67,7 @@ struct CrowdEngine {
 impl CrowdWorld {
     pub(super) fn new(size: CrowdSize) -> Self {
         let mut cluster = Testbed::new(&["east"; NODES], license_sets(size));
-        let start_ms = cluster.now_ms;
+        let start_ms = cluster.now_ms();
         let mut engines = Vec::new();
         let numbers: Vec<usize> = (0..NODES * size.calls).collect();
         let first_call_ms = FIRST_CALL_AT - start_ms;

@@ -48,7 +48,7 @@ impl ClusterReports {
     /// Polls the nodes and records, if there is a leader.
     pub(super) fn record(&mut self, cluster: &mut HistoryCluster, rng: &mut SeededRng) {
         let Some(term) = cluster.term() else { return };
-        let now = cluster.now();
+        let now = cluster.leader_now();
         let unix_ms = now.wall_ms.cast_unsigned();
         let mut recorder = match self.recorder.take() {
             Some((recorded_term, recorder)) if recorded_term == term => recorder,
@@ -57,7 +57,7 @@ impl ClusterReports {
         let roster = ClusterRoster::from_ledger(cluster.ledger());
         for (node, request) in recorder.requests(now, &roster) {
             let page = cluster.connected_machine(node).and_then(|machine| {
-                let process = cluster.machines[machine].process;
+                let process = cluster.processes[cluster.machines[machine].process?].id;
                 cluster.at_machine(machine, |grantor, now| {
                     grantor.read_activity(now, process, request)
                 })
@@ -67,7 +67,7 @@ impl ClusterReports {
             let sent_ms = unix_ms - rng.below(MAX_POLL_DELAY_MS);
             recorder.add_page(node, page, sent_ms..unix_ms + rng.below(MAX_POLL_DELAY_MS));
         }
-        let run_start_ms = unix_ms - cluster.now_ms;
+        let run_start_ms = unix_ms - cluster.now_ms();
         for mut minute in recorder.advance(now, &roster, &BTreeMap::new()) {
             self.mutate_coverage(&mut minute.record.callers);
             self.minutes.insert(minute.number * MINUTE_MS - run_start_ms, minute.record);
@@ -98,14 +98,15 @@ impl ClusterReports {
         let mut holders = BTreeMap::new();
         // Otherwise `leasehold who` warns that calls may be missing.
         let mut is_complete = true;
-        for (machine, node) in cluster.machines.iter().enumerate() {
-            is_complete &= node.is_connected();
-            let Some(grantor) = node.grantor.as_ref().filter(|_| node.is_connected()) else {
+        for (machine, host) in cluster.machines.iter().enumerate() {
+            let is_connected = cluster.is_connected(machine);
+            is_complete &= is_connected;
+            let Some(grantor) = cluster.grantor_at(machine).filter(|_| is_connected) else {
                 continue;
             };
             // The calls of these engines fit on one page. Their ages are not checked here.
             let page = grantor.read_checkout_page(cluster.now_at(machine).steady, 0);
-            is_complete &= !cluster.ledger().may_have_unlisted_calls(node.id, page.epoch);
+            is_complete &= !cluster.ledger().may_have_unlisted_calls(host.node, page.epoch);
             is_complete &= !page.has_moving_calls;
             for checkout in page.checkouts {
                 let address = match self.mutation {
@@ -118,14 +119,14 @@ impl ClusterReports {
             }
             for call in grantor.recent_calls() {
                 let entry = self.denials.entry((call.failure, call.key));
-                let (_, listed) = entry.or_insert_with(|| (cluster.now_ms, Arc::clone(&call)));
+                let (_, listed) = entry.or_insert_with(|| (cluster.now_ms(), Arc::clone(&call)));
                 if call.outcome != CallOutcome::Undecided {
                     *listed = call;
                 }
             }
         }
         if is_complete {
-            self.holders.insert(cluster.now_ms, holders);
+            self.holders.insert(cluster.now_ms(), holders);
         }
     }
 

@@ -125,7 +125,7 @@ impl HistoryWorld {
     pub(super) fn run(mut self) -> (Option<String>, EventCounts) {
         let end_ms =
             self.scenarios.last().map_or(0, |scenario| scenario.span_ms.end) + VERDICT_DELAY_MS;
-        let left_ms = end_ms - self.cluster.now_ms;
+        let left_ms = end_ms - self.cluster.now_ms();
         self.cluster.set_deadline(left_ms);
         while let Some(event) = self.cluster.next_event() {
             match event {
@@ -173,7 +173,7 @@ impl HistoryWorld {
 
     /// During a disturbance, a few callers want a feature that was not bought.
     fn begin_call(&mut self) {
-        let now_ms = self.cluster.now_ms;
+        let now_ms = self.cluster.now_ms();
         let is_unlicensed = self.disturbed_scenario().is_some() && self.rng.chance_per_mille(30);
         let feature = if is_unlicensed { "tts.unsold" } else { FEATURE };
         let wait_ms = [0, 0, 3_000, 20_000][self.rng.index(4)];
@@ -188,14 +188,14 @@ impl HistoryWorld {
     fn end_call(&mut self, engine: EngineIndex, key: CheckoutKey) {
         let Some(state) = &mut self.engines[engine] else { return };
         if let Some(CallStage::Licensed { license }) = state.calls.get(&key) {
-            self.observations.all.licenses[*license].used_ms.end = self.cluster.now_ms;
+            self.observations.all.licenses[*license].used_ms.end = self.cluster.now_ms();
         }
         self.cluster.end_call(engine, key);
     }
 
     /// The engine crashes as soon as no caller waits there. Its licenses expire within their lifetime.
     fn crash_engine(&mut self, engine: EngineIndex) {
-        let now_ms = self.cluster.now_ms;
+        let now_ms = self.cluster.now_ms();
         let Some(state) = &mut self.engines[engine] else { return };
         state.takes_callers = false;
         if state.calls.values().any(|stage| matches!(stage, CallStage::Asking { .. })) {
@@ -223,10 +223,10 @@ impl HistoryWorld {
             matches!(answer, checkout_answer::Answer::Denied(denied) if denied.reason() == v1::Reason::Exhausted)
         });
         if is_granted || is_exhausted {
-            self.observations.all.served_at_ms.push(self.cluster.now_ms);
+            self.observations.all.served_at_ms.push(self.cluster.now_ms());
         }
         if is_granted && self.cluster.links.lost_requests.iter().any(|(from, _)| *from == engine) {
-            self.observations.grants_during_cuts.push((engine, self.cluster.now_ms));
+            self.observations.grants_during_cuts.push((engine, self.cluster.now_ms()));
         }
     }
 
@@ -246,7 +246,7 @@ impl HistoryWorld {
         stage: CallStage,
         news: CallNews,
     ) -> Option<CallStage> {
-        let now_ms = self.cluster.now_ms;
+        let now_ms = self.cluster.now_ms();
         match (stage, news) {
             (_, CallNews::Licensed) => {
                 let mut issued_ms = now_ms;
@@ -279,7 +279,7 @@ impl HistoryWorld {
 
     /// If a caller without the SDK gives up just after a lost grant, that is in use until it expires.
     fn note_abandoned_grant(&mut self, engine: EngineIndex) {
-        let now_ms = self.cluster.now_ms;
+        let now_ms = self.cluster.now_ms();
         let lost = self.cluster.links.lost_grants.iter().rfind(|(by, _)| *by == engine);
         if let Some(&(_, lost_ms)) = lost
             && engine >= NODES
@@ -293,7 +293,7 @@ impl HistoryWorld {
 
     fn note_end(&mut self, license: usize, released_ms: u64) {
         let license = &mut self.observations.all.licenses[license];
-        license.used_ms.end = license.used_ms.end.min(self.cluster.now_ms);
+        license.used_ms.end = license.used_ms.end.min(self.cluster.now_ms());
         license.held_ms.end = released_ms;
     }
 
@@ -311,14 +311,14 @@ impl HistoryWorld {
     fn disturbed_scenario(&self) -> Option<&Scenario> {
         self.scenarios
             .iter()
-            .find(|scenario| scenario.disturbance_ms.contains(&self.cluster.now_ms))
+            .find(|scenario| scenario.disturbance_ms.contains(&self.cluster.now_ms()))
     }
 }
 
 fn schedule(cluster: &mut HistoryCluster, scenario: &Scenario) {
     scenario.faults().into_iter().for_each(|(at_ms, fault)| cluster.plan_fault(at_ms, fault));
     let [start, end] = [scenario.disturbance_ms.start, scenario.disturbance_ms.end]
-        .map(|at_ms| at_ms - cluster.now_ms);
+        .map(|at_ms| at_ms - cluster.now_ms());
     if scenario.kind == ScenarioKind::EngineCrash {
         cluster.set_timer(start, HistoryTimer::CrashEngine(scenario.victim));
     } else if scenario.kind == ScenarioKind::NodeStop {

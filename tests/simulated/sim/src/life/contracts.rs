@@ -130,7 +130,7 @@ impl TwoSites {
     }
 
     fn day(&self, days_ahead: i64) -> Date {
-        Date::from_unix_ms(self.cluster.now().wall_ms + days_ahead * DAY_MS.cast_signed())
+        Date::from_unix_ms(self.cluster.leader_now().wall_ms + days_ahead * DAY_MS.cast_signed())
             .expect("a day of this century")
     }
 }

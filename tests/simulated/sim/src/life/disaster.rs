@@ -40,11 +40,10 @@ impl Forecast {
 
 impl TwoSites {
     pub(super) fn what_if(&self, site: &SiteName) -> Forecast {
-        let reports =
-            self.cluster.machines.iter().filter_map(|machine| {
-                Some((machine.id, machine.grantor.as_ref()?.status().report))
-            });
-        let reports: BTreeMap<NodeId, GrantorReport> = reports.collect();
+        let running =
+            self.cluster.running_processes().map(|process| &self.cluster.processes[process]);
+        let reports: BTreeMap<NodeId, GrantorReport> =
+            running.map(|process| (process.node, process.grantor.status().report)).collect();
         let lost = FailureDomain::Site(site.clone());
         let scenario = LossScenario::failure(self.cluster.ledger(), &lost, &self.voters());
         let uses = reports.values().flat_map(|report| report.pools.values());
@@ -89,6 +88,6 @@ impl TwoSites {
     }
 
     fn voters(&self) -> VoterHealth {
-        VoterHealth(self.cluster.machines.iter().map(|machine| (machine.id, true)).collect())
+        VoterHealth(self.cluster.machines.iter().map(|machine| (machine.node, true)).collect())
     }
 }

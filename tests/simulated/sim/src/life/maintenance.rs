@@ -119,14 +119,17 @@ impl TwoSites {
     fn stop(&mut self, nodes: &[NodeIndex]) {
         let mut stops = Vec::new();
         for &node in nodes {
-            let id = self.cluster.machines[node].id;
+            let id = self.cluster.machines[node].node;
             self.cluster.announce_stop(node);
             self.wait(STEP_MS);
-            stops.push((self.cluster.now_ms + self.cluster.ledger().wait_before_stop_ms(id), node));
+            stops.push((
+                self.cluster.now_ms() + self.cluster.ledger().wait_before_stop_ms(id),
+                node,
+            ));
         }
         stops.sort_unstable();
         for (at_ms, node) in stops {
-            self.wait(at_ms.saturating_sub(self.cluster.now_ms));
+            self.wait(at_ms.saturating_sub(self.cluster.now_ms()));
             let commands = self.cluster.at_machine(node, Grantor::retire);
             self.wait(STEP_MS);
             self.cluster.propose(commands.unwrap_or_default());

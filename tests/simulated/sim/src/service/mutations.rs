@@ -23,7 +23,7 @@ use crate::timing_mutations::forged_freezes;
 pub(super) fn mutate_witness<Timer>(cluster: &mut Testbed<Timer>, until_ms: u64) {
     let witness = cluster.machines.iter().find(|machine| machine.role == NodeRole::Witness);
     let (Some(Mutation::WitnessUnitsNoOutage), Some(node)) =
-        (cluster.hooks.mutation, witness.map(|machine| machine.id))
+        (cluster.hooks.mutation, witness.map(|machine| machine.node))
     else {
         return;
     };

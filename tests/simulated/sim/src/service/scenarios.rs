@@ -152,7 +152,7 @@ fn delayed_hand_over(stage: &mut ScenarioStage, receipt: Vec<u8>) -> Result<(), 
         v1::RenewItem { receipt: receipt.clone().into(), age_ms: 18_000, ..Default::default() };
     stage.send(0, 0, RpcItems::Renew(vec![item]));
     stage.wait(STEP_MS);
-    let dead_node = stage.cluster.machines[1].id;
+    let dead_node = stage.cluster.machines[1].node;
     stage.cluster.at_machine(0, |grantor, now| {
         grantor.handle_hand_over(now, &receipt, dead_node, UNKNOWN_TICKET);
     });

@@ -79,7 +79,7 @@ impl ServiceWorld {
         for (after_ms, fault) in case.steps() {
             cluster.plan_fault(fault_at_ms + after_ms, fault);
         }
-        let start_ms = cluster.now_ms;
+        let start_ms = cluster.now_ms();
         cluster.set_deadline(fault_at_ms + case.normal_after_ms() + AFTERMATH_MS - start_ms);
         if case.layout.has_quorum_after_each_fault() {
             cluster.set_timer(fault_at_ms + FROZEN_AT_MS - start_ms, ServiceTimer::CheckOutage);
@@ -115,7 +115,7 @@ impl ServiceWorld {
     }
 
     fn on_timer(&mut self, timer: &ServiceTimer) {
-        let now_ms = self.cluster.now_ms;
+        let now_ms = self.cluster.now_ms();
         match *timer {
             ServiceTimer::CallerArrives(line) => {
                 let key = self.cluster.begin_call(line.engine, &[FEATURES[line.feature]], 0);

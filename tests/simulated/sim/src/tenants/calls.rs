@@ -129,7 +129,7 @@ impl SimWorld {
     /// Checks an answer at the moment when the grantor decides it.
     pub(crate) fn check_tenant_answer(&mut self, process: ProcessIndex, effect: &GrantorEffect) {
         let GrantorEffect::Answer { ticket, answer } = effect else { return };
-        let request = self.processes[process].requests.get(ticket);
+        let request = self.observed[process].requests.get(ticket);
         let Some(request) = request.filter(|_| self.tenants.is_enabled).cloned() else { return };
         match answer {
             GrantorResponse::Granted { receipt, .. } => {
@@ -169,7 +169,7 @@ impl SimWorld {
         request: &ReceivedRequest,
         receipt: &Receipt,
     ) {
-        let policy = &self.processes[process].catalog.policy;
+        let policy = &self.observed[process].catalog.policy;
         let tenant = request.tenant;
         let has_features = policy
             .rules(tenant)
@@ -218,7 +218,7 @@ impl SimWorld {
         });
         let id = holder.and_then(|engine| self.checkout_of(engine));
         let Some(call) = id.and_then(|id| self.tenants.calls.get(&id)) else { return };
-        let catalog = &self.processes[process].catalog;
+        let catalog = &self.observed[process].catalog;
         let limit_ms = call.max_duration_ms(catalog).unwrap_or(u64::MAX);
         let true_age_ms = (self.now - call.granted_at) / MS;
         let ledger_age_ms = call.tag.age_ms(self.raft.ledger.clock_ms()).unwrap_or(0);
@@ -255,7 +255,7 @@ impl SimWorld {
         denial: &Denial,
         rule: PolicyRule,
     ) {
-        let catalog = &self.processes[process].catalog;
+        let catalog = &self.observed[process].catalog;
         let rules = catalog.policy.rules(denial.tenant).zip(denial.feature.as_ref());
         let is_true = match rule {
             PolicyRule::CapReached => {

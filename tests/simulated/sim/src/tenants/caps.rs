@@ -25,7 +25,6 @@ use leasehold_messages::FeatureUnits;
 use super::calls::CallFacts;
 use crate::engine::EngineStage;
 use crate::event::ProcessIndex;
-use crate::process::SimProcess;
 use crate::world::SimWorld;
 
 #[derive(Debug, Default)]
@@ -151,9 +150,9 @@ impl SimWorld {
 
     /// Ends the first exception for the calls of a process that has nothing more to tell the leader.
     pub(crate) fn record_reported_calls(&mut self, process: ProcessIndex) {
-        let state = &self.processes[process];
+        let state = &self.cluster.processes[process];
         let mut calls = self.tenants.calls.values();
-        if state.operation_in_flight.is_some()
+        if self.observed[process].operation_in_flight.is_some()
             || !calls.any(|call| call.exceptions.unreported_in.is_some())
             || self.ready_since(state.machine).is_none()
             || state.grantor.next_wake() <= self.clock_of(process).steady
@@ -198,12 +197,12 @@ impl SimWorld {
 
     /// Whether the tenant's caps are soft, or the call has only resident backup units of a node that is not ready.
     fn may_need_no_permits(&self, process: ProcessIndex, receipt: &Receipt) -> bool {
-        let SimProcess { catalog, machine, .. } = &self.processes[process];
+        let catalog = &self.observed[process].catalog;
         let mut sets =
             receipt.lines.iter().map(|line| catalog.sets.get(&catalog.pools.get(&line.pool)?.set));
         catalog.policy.rules(receipt.tag.tenant).is_some_and(|rules| rules.has_soft_caps)
             || (sets.all(|set| set.is_some_and(SetRecord::is_resident_backup))
-                && self.ready_since(*machine).is_none())
+                && self.ready_since(self.processes[process].machine).is_none())
     }
 
     /// Without permits, the calls that a process has granted, and that have stayed there, still fit into the cap.

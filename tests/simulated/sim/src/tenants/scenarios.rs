@@ -287,7 +287,7 @@ fn waiting_at_cap(mutation: Option<Mutation>, size: u64) -> Result<(), String> {
     let mut stage = stage_with_calls(mutation, capped(size), size);
     (0..size).for_each(|_| stage.request(1, "acme", 1, 10_000));
     stage.wait(100);
-    let node = stage.cluster.machines[1].id;
+    let node = stage.cluster.machines[1].node;
     let (drawn, _) = stage.cluster.ledger().live_and_frozen_units(node);
     stage.require("licenses drawn for a full tenant", drawn, 0)
 }

@@ -41,7 +41,7 @@ impl SimWorld {
 
     /// The tenants for which the units of a receipt are reserved, as far as the process knows.
     fn owners(&self, process: ProcessIndex, receipt: &Receipt) -> Vec<TenantId> {
-        let parts = &self.processes[process].catalog.reserved_parts;
+        let parts = &self.observed[process].catalog.reserved_parts;
         receipt.lines.iter().filter_map(|line| Some(parts.get(&line.pool)?.tenant)).collect()
     }
 
@@ -128,10 +128,10 @@ impl SimWorld {
         request: &ReceivedRequest,
         report: &GrantorReport,
     ) -> bool {
-        let state = &self.processes[process];
-        let policy = &state.catalog.policy;
+        let policy = &self.observed[process].catalog.policy;
         let Some(rules) = policy.rules(request.tenant) else { return policy.is_empty() };
-        let overdrawn = state.replica.ledger.view(state.node).overdrawn;
+        let overdrawn =
+            self.raft.nodes[process].replica.ledger.view(self.processes[process].node).overdrawn;
         let mut caps = policy.caps().iter().filter(|(_, cap)| cap.tenant == request.tenant);
         let has_permits = caps.all(|(pool, cap)| {
             let free = report.policy.free.get(pool).filter(|_| !overdrawn.contains(pool));

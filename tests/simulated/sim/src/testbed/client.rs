@@ -51,8 +51,8 @@ impl SdkClient {
     }
 
     fn report_failures<Timer>(&mut self, cluster: &mut Testbed<Timer>) {
-        let Some(report) = self.machine.failure_report(cluster.now_ms) else { return };
-        self.next_report_ms = cluster.now_ms + REPORT_INTERVAL_MS;
+        let Some(report) = self.machine.failure_report(cluster.now_ms()) else { return };
+        self.next_report_ms = cluster.now_ms() + REPORT_INTERVAL_MS;
         let node = (report.node + self.failed_reports) % self.nodes;
         if cluster.report_failures(self.engine, node, &report) {
             self.machine.on_failures_reported(&report);
@@ -78,10 +78,10 @@ impl<Timer> LicenseClient<Timer> for SdkClient {
     }
 
     fn poll(&mut self, cluster: &mut Testbed<Timer>) -> Vec<(CheckoutKey, CallNews)> {
-        self.machine.tick(cluster.now_ms);
+        self.machine.tick(cluster.now_ms());
         self.machine.take_calls().into_iter().for_each(|rpc| cluster.send_rpc(self.engine, rpc));
         self.machine.take_calls_to_abort().for_each(|id| cluster.abort_rpc(self.engine, id));
-        if self.next_report_ms <= cluster.now_ms {
+        if self.next_report_ms <= cluster.now_ms() {
             self.report_failures(cluster);
         }
         let news = self.machine.take_notices().into_iter().filter_map(|notice| match notice {

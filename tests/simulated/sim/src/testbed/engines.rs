@@ -61,7 +61,7 @@ impl<Timer> Testbed<Timer> {
         engine: EngineIndex,
         work: impl FnOnce(&mut dyn LicenseClient<Timer>, u64) -> R,
     ) -> Option<R> {
-        let now_ms = self.now_ms;
+        let now_ms = self.now_ms();
         let mut hosted = self.engines.remove(&engine)?;
         let result = work(hosted.client.as_mut(), now_ms);
         for (key, news) in hosted.client.poll(self) {

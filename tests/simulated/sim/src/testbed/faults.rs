@@ -6,8 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use leasehold_client::state_machine::NodeIndex;
 use leasehold_grantor::Grantor;
 use leasehold_ledger::command::Command;
-use leasehold_ledger::id::ProcessId;
-use leasehold_machines::{MachineLink, NodeRole};
+use leasehold_machines::{MachineLink, ProcessIndex};
 
 use super::{Testbed, TestbedEvent};
 use crate::event::EngineIndex;
@@ -97,8 +96,8 @@ impl<Timer> Testbed<Timer> {
     }
 
     /// Ends a process that has given up its lease. If it leads, another node takes over at once.
-    pub(super) fn exit(&mut self, node: NodeIndex, process: ProcessId) {
-        if self.machines[node].process == process {
+    pub(super) fn exit(&mut self, node: NodeIndex, process: Option<ProcessIndex>) {
+        if self.machines[node].process.is_none_or(|running| Some(running) == process) {
             let had_leader = self.term().is_some();
             self.kill(node);
             if had_leader {
@@ -118,10 +117,10 @@ impl<Timer> Testbed<Timer> {
     }
 
     fn set_line_cut(&mut self, nodes: &[NodeIndex], engines: &[EngineIndex], is_cut: bool) {
-        for (node, machine) in self.cluster.machines.iter_mut().enumerate() {
+        for (node, host) in self.cluster.hosts.iter_mut().enumerate() {
             let is_behind = nodes.contains(&node);
             if is_behind {
-                machine.link = if is_cut { MachineLink::BehindCut } else { MachineLink::Connected };
+                host.link = if is_cut { MachineLink::BehindCut } else { MachineLink::Connected };
             }
             for engine in self.engines.keys().filter(|engine| engines.contains(engine) != is_behind)
             {
@@ -133,14 +132,14 @@ impl<Timer> Testbed<Timer> {
     }
 
     pub(crate) fn set_isolated(&mut self, node: NodeIndex, is_isolated: bool) {
-        self.machines[node].link =
+        self.hosts[node].link =
             if is_isolated { MachineLink::Isolated } else { MachineLink::Connected };
         self.check_leadership();
     }
 
     /// Call this whenever a node comes or goes.
     fn check_leadership(&mut self) {
-        if !self.has_quorum() || !self.machines[self.last_leader].is_connected() {
+        if !self.has_quorum() || !self.is_connected(self.last_leader) {
             self.end_term();
         }
         if self.term().is_none() {
@@ -150,15 +149,14 @@ impl<Timer> Testbed<Timer> {
 
     pub(super) fn elect(&mut self) {
         // A witness would hand the leadership on.
-        let connected = (0..self.machines.len()).filter(|node| self.machines[*node].is_connected());
-        let candidate =
-            connected.max_by_key(|node| self.machines[*node].role == NodeRole::Granting);
+        let connected = (0..self.machines.len()).filter(|node| self.is_connected(*node));
+        let candidate = connected.max_by_key(|node| !self.machines[*node].is_witness());
         let Some(node) = candidate.filter(|_| self.term().is_none() && self.has_quorum()) else {
             return;
         };
         self.last_leader = node;
         self.begin_term();
-        let now = self.now();
+        let now = self.leader_now();
         let forged =
             on_election(self.cluster.hooks.mutation, &mut self.cluster.replica, now.steady);
         if !forged.is_empty() {
@@ -167,7 +165,7 @@ impl<Timer> Testbed<Timer> {
     }
 
     fn has_quorum(&self) -> bool {
-        self.machines.iter().filter(|machine| machine.is_connected()).count()
+        (0..self.machines.len()).filter(|node| self.is_connected(*node)).count()
             > self.machines.len() / 2
     }
 }

@@ -6,9 +6,8 @@ use leasehold_ledger::command::{AllocationAction, Command};
 use leasehold_ledger::id::NodeId;
 use leasehold_ledger::time::Now;
 use leasehold_ledger::{Catalog, Ledger, NodeView};
-use leasehold_messages::{PeerRequest, PeerResponse};
-
-use leasehold_machines::ClusterHooks;
+use leasehold_machines::{ClusterHooks, LeaderRequest, NodeRequest};
+use leasehold_messages::PeerResponse;
 
 use crate::message_mutations::map_view;
 use crate::mutation::Mutation;
@@ -63,13 +62,15 @@ impl ClusterHooks for TestbedHooks {
         &mut self,
         at_ms: u64,
         ledger: &Ledger,
-        request: &mut PeerRequest,
+        request: &mut NodeRequest,
         is_received: bool,
     ) {
-        if is_received && let PeerRequest::HandOver { .. } = request {
+        if is_received && request.is_hand_over() {
             self.traffic.count_hand_over(at_ms / 1_000);
         }
-        if is_received && let PeerRequest::Operate(operation) = request {
+        if is_received
+            && let NodeRequest::ToLeader(LeaderRequest::Operate { operation, .. }) = request
+        {
             mutations::mutate_requests(self.mutation, ledger, &mut operation.requests);
             service_mutations::mutate_operation(self.mutation, operation);
             let is_reclaim =

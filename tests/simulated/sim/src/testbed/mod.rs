@@ -1,4 +1,4 @@
-//! A [`MemoryCluster`] for simulations whose engines speak the gRPC API.
+//! A [`FixedDelayDriver`] for simulations whose engines speak the gRPC API.
 //!
 //! A simulation (`crowd`, `service`, `history_check`, a scenario) makes the calls and injects the faults. It
 //! calls [`Testbed::next_event`] in a loop.
@@ -28,11 +28,13 @@ use engines::HostedClient;
 use faults::EngineLinks;
 use hooks::TestbedHooks;
 use leasehold_client::state_machine::{CheckoutKey, MachineTimeouts, NodeIndex, OutgoingRpc};
-use leasehold_ledger::id::ProcessId;
+
 use leasehold_ledger::policy::TenantRules;
 use leasehold_machines::clock::LocalClock;
 use leasehold_machines::commands::policy_command;
-use leasehold_machines::{ClusterDelays, ClusterSetup, EventQueue, MemoryCluster, NodeRole};
+use leasehold_machines::{
+    ClusterDelays, ClusterSetup, EventQueue, FixedDelayDriver, NodeRole, ProcessIndex,
+};
 use leasehold_types::entitlement::LicenseSet;
 use service::OpenRpcs;
 
@@ -54,7 +56,7 @@ const DELAYS: ClusterDelays =
 
 /// `Timer` is the type of the simulation's own events.
 pub(crate) struct Testbed<Timer> {
-    cluster: MemoryCluster<TestbedHooks>,
+    cluster: FixedDelayDriver<TestbedHooks>,
     pub(crate) links: EngineLinks,
     rpcs: OpenRpcs,
     engines: BTreeMap<EngineIndex, HostedClient<Timer>>,
@@ -74,7 +76,7 @@ enum TestbedEvent<Timer> {
     Timer(Timer),
     Fault(TestbedFault),
     Deadline,
-    Exit(NodeIndex, ProcessId),
+    Exit(NodeIndex, Option<ProcessIndex>),
     Election,
     EngineWake(EngineIndex),
     FromEngine(EngineIndex, OutgoingRpc),
@@ -82,7 +84,7 @@ enum TestbedEvent<Timer> {
 }
 
 impl<Timer> Deref for Testbed<Timer> {
-    type Target = MemoryCluster<TestbedHooks>;
+    type Target = FixedDelayDriver<TestbedHooks>;
 
     fn deref(&self) -> &Self::Target {
         &self.cluster
@@ -104,7 +106,7 @@ impl<Timer> Testbed<Timer> {
     pub(crate) fn with_clock(clock: LocalClock, sites: &[&str], sets: Vec<LicenseSet>) -> Self {
         let setup =
             ClusterSetup { start_ms: 1_000, delays: DELAYS, clock, ..ClusterSetup::default() };
-        let mut cluster = MemoryCluster::bootstrap(TestbedHooks::default(), setup);
+        let mut cluster = FixedDelayDriver::bootstrap(setup);
         sites.iter().for_each(|site| cluster.add_node(None, site, NodeRole::Granting));
         cluster.install(sets);
         Self {
@@ -180,11 +182,11 @@ impl<Timer> Testbed<Timer> {
     }
 
     pub(crate) fn record_violation(&mut self, violation: &str) {
-        let violation = format!("after {} ms: {violation}", self.now_ms);
+        let violation = format!("after {} ms: {violation}", self.now_ms());
         self.hooks.violations.push(violation);
     }
 
     fn enqueue(&mut self, after_ms: u64, event: TestbedEvent<Timer>) {
-        self.queue.push(self.cluster.now_ms + after_ms, event);
+        self.queue.push(self.cluster.now_ms() + after_ms, event);
     }
 }

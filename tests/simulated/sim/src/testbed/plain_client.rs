@@ -134,7 +134,7 @@ impl<Timer> LicenseClient<Timer> for PlainClient {
     }
 
     fn poll(&mut self, cluster: &mut Testbed<Timer>) -> Vec<(CheckoutKey, CallNews)> {
-        let now_ms = cluster.now_ms;
+        let now_ms = cluster.now_ms();
         let is_due = |at_ms: Option<u64>| at_ms.is_some_and(|at_ms| at_ms <= now_ms);
         let mut expired = Vec::new();
         for (key, call) in &mut self.calls {

@@ -33,7 +33,6 @@ pub(super) struct OpenRpcs {
     pub(super) awaited: BTreeSet<(EngineIndex, RpcId)>,
     /// The RPC of each item that a grantor has not answered yet, and the item's position in it.
     tickets: BTreeMap<ResponseTicket, (EngineIndex, RpcId, usize)>,
-    last_ticket: ResponseTicket,
     responses: BTreeMap<(EngineIndex, RpcId), PartialResponse>,
 }
 
@@ -92,9 +91,9 @@ impl<Timer> Testbed<Timer> {
     pub(super) fn on_engine_rpc(&mut self, engine: EngineIndex, rpc: OutgoingRpc) {
         let OutgoingRpc { id, node, mut items, .. } = rpc;
         mutate_items(self.hooks.mutation, &mut items);
-        let Some(grantor) = &self.machines[node].grantor else {
+        let Some(grantor) = self.grantor_at(node) else {
             // A machine that is on refuses the connection. If it is off, the RPC times out.
-            if !self.machines[node].is_powered_off {
+            if !self.hosts[node].is_powered_off {
                 let detail = "connection refused".to_owned();
                 let refused = RpcFailure { was_not_done: true, detail };
                 self.complete_rpc(MESSAGE_MS, engine, id, Err(refused));
@@ -153,9 +152,9 @@ impl<Timer> Testbed<Timer> {
     }
 
     fn new_ticket(&mut self, engine: EngineIndex, id: RpcId, item: usize) -> ResponseTicket {
-        self.rpcs.last_ticket += 1;
-        self.rpcs.tickets.insert(self.rpcs.last_ticket, (engine, id, item));
-        self.rpcs.last_ticket
+        let ticket = self.next_ticket();
+        self.rpcs.tickets.insert(ticket, (engine, id, item));
+        ticket
     }
 
     fn respond(&mut self, node: NodeIndex, engine: EngineIndex, id: RpcId, answers: RpcAnswers) {
@@ -164,7 +163,7 @@ impl<Timer> Testbed<Timer> {
         } else if let RpcAnswers::Checkout(items) = answers {
             let answers = items.into_iter().filter_map(|item| item.answer);
             let grants = answers.filter(|answer| matches!(answer, Answer::Granted(_)));
-            let lost = (engine, self.now_ms);
+            let lost = (engine, self.now_ms());
             self.links.lost_grants.extend(grants.map(|_| lost));
         }
     }

@@ -178,12 +178,12 @@ impl ScenarioStage {
 
     fn renew(&mut self, id: RpcId) {
         let Some(call) = self.calls.get(&id) else { return };
-        let age_ms = self.cluster.now_ms - call.renewed_ms;
+        let age_ms = self.cluster.now_ms() - call.renewed_ms;
         if age_ms >= call.valid_for_ms {
             self.calls.remove(&id);
             return;
         }
-        let node = self.cluster.machines[call.node].id;
+        let node = self.cluster.machines[call.node].node;
         let receipt = mutated_receipt(self.cluster.hooks.mutation, node, &call.receipt).into();
         let item = v1::RenewItem { receipt, age_ms, ..Default::default() };
         let rpc = self.send(call.node, 0, RpcItems::Renew(vec![item]));
@@ -219,7 +219,7 @@ impl ScenarioStage {
         if !new_receipt.is_empty() {
             call.receipt = new_receipt.to_vec();
         }
-        call.renewed_ms = self.cluster.now_ms;
+        call.renewed_ms = self.cluster.now_ms();
         call.valid_for_ms = valid_for_ms;
         self.cluster.set_timer(RENEW_AFTER_MS, id);
     }

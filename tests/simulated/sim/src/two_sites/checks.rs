@@ -50,10 +50,14 @@ impl SimWorld {
 
     /// No disk that may run again records units that the ledger could give to another node.
     fn check_records(&mut self) {
-        let machines =
-            self.machines.iter().filter(|machine| !(machine.is_removed && self.is_healed));
-        let mut recorded =
-            machines.flat_map(|machine| &machine.record).flat_map(|record| &record.allocations);
+        let machines = self
+            .machines
+            .iter()
+            .zip(&self.health)
+            .filter(|(_, health)| !(health.is_removed && self.is_healed));
+        let mut recorded = machines
+            .flat_map(|(machine, _)| &machine.record)
+            .flat_map(|record| &record.allocations);
         let excess = recorded.find(|recorded| {
             self.raft
                 .ledger

@@ -20,7 +20,9 @@ use leasehold_machines::EngineRequest;
 use leasehold_machines::clock::{MS, SECOND, TrueTime};
 use leasehold_machines::commands::{parse, place_command, unlimited_at};
 
-use crate::event::{EngineEnvelope, EngineIndex, MachineIndex, ProcessIndex, RpcId, SimEvent};
+use crate::event::{
+    EngineEnvelope, EngineIndex, MachineIndex, ProcessEvent, ProcessIndex, RpcId, SimEvent,
+};
 use crate::fault::{FaultTarget, MembershipFault, SimFault};
 use crate::plan::{FaultProfile, PROFILE_PERIOD};
 use crate::world::SimWorld;
@@ -148,7 +150,7 @@ impl SimWorld {
             self.store_record(process, &record);
         }
         let at = self.now + self.rng.between(MS, MAX_WRITE_TIME);
-        self.queue.push(at, SimEvent::RecordSaved { process, record });
+        self.schedule(at, process, ProcessEvent::RecordSaved(record));
     }
 
     pub(crate) fn on_record_saved(&mut self, process: ProcessIndex, record: &AutonomyRecord) {

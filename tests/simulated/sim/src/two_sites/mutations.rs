@@ -85,7 +85,7 @@ impl SimWorld {
         match self.mutation {
             // The disk catches up with the next write.
             Some(Mutation::RecordShrinksLate)
-                if units(&new) < units(&old) && !self.processes[process].is_draining =>
+                if units(&new) < units(&old) && !self.interruptions[process].is_draining =>
             {
                 old
             }

@@ -93,14 +93,19 @@ pub(super) fn run_command(world: &mut ScenarioWorld, tokens: &[&str]) -> Result<
         ["crash", name] => world.crash(name),
         ["start", name] => world.start(name, true),
         ["start", name, "unproven"] => world.start(name, false),
-        ["partition", name] => world.machine(name).link = MachineLink::Isolated,
+        ["partition", name] => world.set_link(name, MachineLink::Isolated),
         ["cut-off", ref names @ ..] => {
-            names.iter().for_each(|name| world.machine(name).link = MachineLink::BehindCut)
+            names.iter().for_each(|name| world.set_link(name, MachineLink::BehindCut))
         }
-        ["heal", name] => world.machine(name).link = MachineLink::Connected,
+        ["heal", name] => world.set_link(name, MachineLink::Connected),
         ["wall", name, by] => {
             let by_ms = parse_duration_ms(by.trim_start_matches(['+', '-']))?.cast_signed();
-            world.machine(name).clock.step_wall(if by.starts_with('-') { -by_ms } else { by_ms });
+            let index = world.index_of(name);
+            world.cluster.machines[index].clock.step_wall(if by.starts_with('-') {
+                -by_ms
+            } else {
+                by_ms
+            });
         }
         ["no-leader"] => world.cluster.end_term(),
         ["leader"] => world.cluster.begin_term(),
@@ -168,8 +173,8 @@ fn report(world: &mut ScenarioWorld, tokens: &[&str]) -> Option<Vec<String>> {
         ["pools"] => render::pools(ledger),
         ["activations"] => render::activations(ledger),
         ["grantor", name] => {
-            let status = world.machine(name).grantor.as_ref().map(Grantor::status);
-            vec![render::grantor(name, world.cluster.now().steady, status)]
+            let status = world.cluster.grantor_at(world.index_of(name)).map(Grantor::status);
+            vec![render::grantor(name, world.cluster.leader_now().steady, status)]
         }
         [command @ ("events" | "skip-events")] => {
             let (shown, events) = render::events(ledger, world.events_shown);
@@ -182,7 +187,7 @@ fn report(world: &mut ScenarioWorld, tokens: &[&str]) -> Option<Vec<String>> {
 
 fn operator_command(world: &ScenarioWorld, tokens: &[&str]) -> Result<Command, String> {
     let ledger = world.cluster.ledger();
-    let node = |name| world.cluster.machines[world.index_of(name)].id;
+    let node = |name| world.cluster.machines[world.index_of(name)].node;
     let for_ms = find_option(tokens, "for").map(parse_duration_ms).transpose()?;
     Ok(match *tokens {
         ["fence", name, ref rest @ ..] => {

@@ -30,7 +30,7 @@ fn a_week_without_a_leader_loses_no_call_and_is_billed_exactly_as_one_activation
         "place main home=east autonomy=unlimited; place spare home=west autonomy=unlimited",
     );
     play(world, "wait 121s; crash east1; no-leader; wait 660s; timers 60s");
-    let mut journal = Journal::new(world.machine("west1").id, 0);
+    let mut journal = Journal::new(world.cluster.machines[world.index_of("west1")].node, 0);
 
     // C1 lasts all week, and C2 and C3 last for an hour each time.
     play(world, "checkout C1 west1 cpa=1");

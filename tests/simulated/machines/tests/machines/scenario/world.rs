@@ -1,4 +1,4 @@
-//! Drives a [`MemoryCluster`] for the text scenarios, and plays its engines. `script` calls it for each
+//! Drives a [`FixedDelayDriver`] for the text scenarios, and plays its engines. `script` calls it for each
 //! command, and takes the lines of output.
 //!
 //! Two invariants are checked after every event: the ledger is consistent, and engines hold no more
@@ -14,8 +14,8 @@ use leasehold_ledger::id::{CheckoutId, ClientId, NodeId, PoolId, RequestId};
 use leasehold_ledger::time::{Moment, Now};
 use leasehold_machines::commands::first_receipt_key;
 use leasehold_machines::{
-    ClusterDelays, ClusterHooks, ClusterMachine, ClusterSetup, EngineRequest, MachineIndex,
-    MemoryCluster, tick_if_due,
+    ClusterDelays, ClusterHooks, ClusterSetup, EngineRequest, FixedDelayDriver, MachineIndex,
+    MachineLink, tick_if_due,
 };
 use leasehold_types::entitlement::Date;
 use leasehold_types::limits::ELAPSED_MS_MAX;
@@ -29,7 +29,7 @@ const DELAYS: ClusterDelays =
 const STOP_STEP_MS: u64 = 50;
 
 pub(super) struct ScenarioWorld {
-    pub(super) cluster: MemoryCluster<ScenarioHooks>,
+    pub(super) cluster: FixedDelayDriver<ScenarioHooks>,
     /// The names of the cluster's machines, in their order.
     pub(super) names: Vec<String>,
     /// The ids of the checkouts that were checked in, which a node keeps on disk across a restart.
@@ -42,6 +42,7 @@ pub(super) struct ScenarioWorld {
     pub(super) output: Vec<String>,
 }
 
+#[derive(Default)]
 pub(super) struct ScenarioHooks;
 
 #[derive(Default)]
@@ -67,7 +68,7 @@ impl ScenarioWorld {
     pub(super) fn new() -> Self {
         let setup = ClusterSetup { delays: DELAYS, ..ClusterSetup::default() };
         Self {
-            cluster: MemoryCluster::bootstrap(ScenarioHooks, setup),
+            cluster: FixedDelayDriver::bootstrap(setup),
             names: Vec::new(),
             checked_in: BTreeMap::new(),
             engines: BTreeMap::new(),
@@ -82,25 +83,26 @@ impl ScenarioWorld {
     /// ended.
     pub(super) fn start(&mut self, name: &str, is_proven: bool) {
         let index = self.index_of(name);
-        self.cluster.start_process(index);
         if !is_proven {
-            self.machine(name).ended_processes.clear();
+            self.cluster.machines[index].predecessors.clear();
         }
+        self.cluster.start_process(index);
         let checked_in = self.checked_in.remove(&index).unwrap_or_default();
         self.at_node(name, |grantor, now| grantor.restore_checked_in(now, checked_in));
     }
 
     pub(super) fn crash(&mut self, name: &str) {
         let index = self.index_of(name);
-        let checked_in = self.cluster.cut_power(index).map(|mut grantor| grantor.take_checked_in());
+        let checked_in = self.cluster.at_machine(index, |grantor, _| grantor.take_checked_in());
+        self.cluster.cut_power(index);
         self.checked_in.insert(index, checked_in.into_iter().flatten().collect());
     }
 
     /// Sets the leader's wall clock to a time of this day. A grantor whose wall clock jumped would think that its
     /// machine had been paused.
     pub(super) fn set_time(&mut self, day: Date, after_ms: u64) {
-        let wall_ms = (day.start_ms() + after_ms + self.cluster.now_ms).cast_signed();
-        let by_ms = wall_ms - self.cluster.now().wall_ms;
+        let wall_ms = (day.start_ms() + after_ms + self.cluster.now_ms()).cast_signed();
+        let by_ms = wall_ms - self.cluster.leader_now().wall_ms;
         self.cluster.leader_clock.step_wall(by_ms);
     }
 
@@ -109,7 +111,7 @@ impl ScenarioWorld {
         let machines: Vec<_> = names.iter().map(|name| self.index_of(name)).collect();
         machines.iter().for_each(|index| self.cluster.announce_stop(*index));
         self.run_for(STOP_STEP_MS);
-        let nodes = machines.iter().map(|index| self.cluster.machines[*index].id);
+        let nodes = machines.iter().map(|index| self.cluster.machines[*index].node);
         let waits = nodes.map(|node| self.cluster.ledger().wait_before_stop_ms(node));
         self.run_for(waits.max().unwrap_or(0));
         let commands: Vec<_> =
@@ -124,7 +126,7 @@ impl ScenarioWorld {
 
     /// Advances only the ledger's clock, which is much cheaper than days of heartbeats.
     pub(super) fn age_ledger(&mut self, by_ms: u64) {
-        let Now { steady, wall_ms } = self.cluster.now();
+        let Now { steady, wall_ms } = self.cluster.leader_now();
         for _ in 0..by_ms / ELAPSED_MS_MAX {
             let tick =
                 Command::Heartbeat { heartbeats: Vec::new(), wall_ms, elapsed_ms: ELAPSED_MS_MAX };
@@ -135,10 +137,10 @@ impl ScenarioWorld {
     /// Lets time pass while these engines renew. Prints only the answers that are not plain renewals.
     pub(super) fn keep_renewing(&mut self, engines: &[String], at: &str, for_ms: u64) {
         let interval_ms = self.cluster.ledger().timings().unwrap().checkout_ttl_ms / 3;
-        let end_ms = self.cluster.now_ms + for_ms;
-        while self.cluster.now_ms < end_ms {
+        let end_ms = self.cluster.now_ms() + for_ms;
+        while self.cluster.now_ms() < end_ms {
             engines.iter().for_each(|engine| self.renew(engine, at, None, false));
-            self.run_for(interval_ms.min(end_ms - self.cluster.now_ms));
+            self.run_for(interval_ms.min(end_ms - self.cluster.now_ms()));
         }
         self.output.retain(|line| !line.contains("renewed, valid"));
     }
@@ -195,19 +197,19 @@ impl ScenarioWorld {
     fn receipt_and_age(&self, name: &str) -> (Vec<u8>, u64) {
         let engine = &self.engines[name];
         let receipt = engine.receipt.clone().expect("the engine holds a receipt");
-        (receipt, self.cluster.now_ms - engine.sent_ms)
+        (receipt, self.cluster.now_ms() - engine.sent_ms)
     }
 
     fn send(&mut self, engine: &str, at: &str, request: EngineRequest) {
         self.last_ticket += 1;
         let ticket = self.last_ticket;
-        self.requests.insert(ticket, (engine.into(), self.cluster.now_ms));
+        self.requests.insert(ticket, (engine.into(), self.cluster.now_ms()));
         self.at_node(at, |grantor, now| request.deliver(grantor, now, ClientId::ANYONE, ticket));
     }
 
     /// Lets `ms` pass, by jumping from each due event or timer to the next.
     pub(super) fn run_for(&mut self, ms: u64) {
-        let end_ms = self.cluster.now_ms + ms;
+        let end_ms = self.cluster.now_ms() + ms;
         self.run_until_idle();
         while self.cluster.step(end_ms) {
             self.run_until_idle();
@@ -225,7 +227,7 @@ impl ScenarioWorld {
 
     fn on_answer(&mut self, machine: MachineIndex, ticket: u64, answer: &GrantorResponse) {
         let (name, sent_ms) = self.requests.remove(&ticket).expect("one answer to a request");
-        let now_ms = self.cluster.now_ms;
+        let now_ms = self.cluster.now_ms();
         let engine = self.engines.entry(name.clone()).or_default();
         let is_late = engine.valid_until_ms <= now_ms;
         let text = match answer {
@@ -259,10 +261,10 @@ impl ScenarioWorld {
 
     fn check_invariants(&self) {
         let ledger = self.cluster.ledger();
-        assert_eq!(ledger.check_invariants(), Ok(()), "at {} ms", self.cluster.now_ms);
+        assert_eq!(ledger.check_invariants(), Ok(()), "at {} ms", self.cluster.now_ms());
         let mut in_use: BTreeMap<PoolId, u64> = BTreeMap::new();
         let valid =
-            self.engines.values().filter(|engine| engine.valid_until_ms > self.cluster.now_ms);
+            self.engines.values().filter(|engine| engine.valid_until_ms > self.cluster.now_ms());
         for line in valid.flat_map(|engine| &engine.lines) {
             *in_use.entry(line.pool.whole()).or_default() += line.units.get();
         }
@@ -274,13 +276,13 @@ impl ScenarioWorld {
             assert!(
                 in_use <= total.entitled.get() || is_overdrawn,
                 "pool {pool} at {} ms: engines hold {in_use} of {total:?}",
-                self.cluster.now_ms
+                self.cluster.now_ms()
             );
         }
     }
 
     fn log(&mut self, text: &str) {
-        self.output.push(format!("{} {text}", render::time(self.cluster.now_ms)));
+        self.output.push(format!("{} {text}", render::time(self.cluster.now_ms())));
     }
 
     pub(super) fn index_of(&self, name: &str) -> MachineIndex {
@@ -288,9 +290,9 @@ impl ScenarioWorld {
         index.unwrap_or_else(|| panic!("no node {name}"))
     }
 
-    pub(super) fn machine(&mut self, name: &str) -> &mut ClusterMachine {
+    pub(super) fn set_link(&mut self, name: &str, link: MachineLink) {
         let index = self.index_of(name);
-        &mut self.cluster.machines[index]
+        self.cluster.hosts[index].link = link;
     }
 
     pub(super) fn at_node<R>(
