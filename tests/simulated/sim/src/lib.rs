@@ -10,8 +10,9 @@
 //! |---|---|
 //! | `plan`, `fault` | the cluster and the faults that follow from a seed |
 //! | `world`, `event` | the loop and its queue |
-//! | `network`, `raft` | messages; an abstract replicated log |
-//! | `process`, `leader`, `wake`, `deadlines` | a node: grantor, replica and allocator |
+//! | `process` | the driver of the cluster of `leasehold_machines`, which has the machines and processes |
+//! | `network`, `raft`, `leader` | messages; an abstract replicated log; how each process applies it, and leads |
+//! | `wake`, `deadlines` | when processes wake, and when they must have answered |
 //! | `engine`, `engine_responses`, `last_renewal`, `roaming` | an engine that follows the API's rules in code of its own |
 //! | `sdk` | the SDK's real state machine beside it |
 //! | `fault_injection`, `lasting_faults` | injecting faults, and leaving some in place |
@@ -31,7 +32,7 @@
 //! | `service` | a simulation that counts the callers whom a fault costs their license |
 //! | `life` | a simulation of two data centers through renewals, purchases and maintenance |
 //! | `history_check` | a simulation that compares the cluster's numbers with what engines saw |
-//! | `testbed` | the simpler cluster of `leasehold_machines` with engines, on which `crowd`, `service`, `life`, `history_check` and the scenarios run |
+//! | `testbed` | the same cluster with fixed delays and simpler engines, on which `crowd`, `service`, `life`, `history_check` and the scenarios run |
 //! | `runner`, `results` | many seeds on all cores, and their results |
 //!
 //! **Not simulated:** Raft, whose guarantees are assumed; disks; wire formats.

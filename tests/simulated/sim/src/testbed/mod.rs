@@ -1,4 +1,4 @@
-//! A [`FixedDelayDriver`] for simulations whose engines speak the gRPC API.
+//! Extends the [`FixedDelayDriver`] for simulations whose engines speak the gRPC API.
 //!
 //! A simulation (`crowd`, `service`, `history_check`, a scenario) makes the calls and injects the faults. It
 //! calls [`Testbed::next_event`] in a loop.

@@ -1,4 +1,4 @@
-//! Drives a [`FixedDelayDriver`] for the text scenarios, and plays its engines. `script` calls it for each
+//! Runs the text scenarios on a [`FixedDelayDriver`], and plays the engines. `script` calls it for each
 //! command, and takes the lines of output.
 //!
 //! Two invariants are checked after every event: the ledger is consistent, and engines hold no more
