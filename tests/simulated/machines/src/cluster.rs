@@ -141,9 +141,19 @@ impl MemoryCluster {
         NodeId(self.machines.iter().map(|machine| machine.node.0).max().unwrap_or(0) + 1)
     }
 
-    /// If two machines have this node id, this is the newer one.
+    /// The machines with this node id, oldest first.
+    pub fn machines_with(&self, node: NodeId) -> impl DoubleEndedIterator<Item = MachineIndex> {
+        (0..self.machines.len()).filter(move |machine| self.machines[*machine].node == node)
+    }
+
+    /// The newest machine with this node id.
     pub fn machine_of(&self, node: NodeId) -> Option<MachineIndex> {
-        self.machines.iter().rposition(|machine| machine.node == node)
+        self.machines_with(node).next_back()
+    }
+
+    /// How many processes run with this node id.
+    pub fn count_processes(&self, node: NodeId) -> usize {
+        self.machines_with(node).filter_map(|machine| self.machines[machine].process).count()
     }
 
     pub fn process_of(&self, node: NodeId) -> Option<ProcessIndex> {

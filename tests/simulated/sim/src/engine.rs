@@ -120,6 +120,7 @@ impl LicensedCall {
 /// A request that an engine has sent.
 #[derive(Clone, Debug)]
 pub(crate) struct EngineRpc {
+    pub(crate) id: RpcId,
     /// When it was sent, on the engine's clock.
     pub(crate) sent: Moment,
     pub(crate) node: NodeSlot,
@@ -331,15 +332,8 @@ impl SimWorld {
                 _ => {}
             }
         }
-        let wait = item.wait_ms * MS;
         let kind = RpcKind::Checkout { request: item.request };
-        let rpc_id = self.send_engine_request(
-            engine,
-            node,
-            kind,
-            EngineRequest::Checkout(item),
-            REQUEST_TIMEOUT + wait,
-        );
+        let rpc_id = self.send_engine_request(engine, node, kind, EngineRequest::Checkout(item));
         if let EngineStage::Requesting(attempt) = &mut self.engines[engine].stage {
             attempt.rpc_id = Some(rpc_id);
         }
@@ -361,7 +355,7 @@ impl SimWorld {
             receipt[last] ^= 1;
         }
         let request = EngineRequest::Renew { receipt, age_ms, uncounted_ms: 0 };
-        let rpc_id = self.send_engine_request(engine, node, kind, request, REQUEST_TIMEOUT);
+        let rpc_id = self.send_engine_request(engine, node, kind, request);
         if let Some(rpc) = self.engines[engine].rpcs_in_flight.get_mut(&rpc_id) {
             rpc.is_forged = is_forged;
         }
@@ -394,7 +388,6 @@ impl SimWorld {
             node,
             kind,
             EngineRequest::Checkin { receipt, is_unbroken },
-            REQUEST_TIMEOUT,
         );
     }
 
@@ -404,7 +397,6 @@ impl SimWorld {
         node: NodeSlot,
         kind: RpcKind,
         request: EngineRequest,
-        timeout: TrueTime,
     ) -> RpcId {
         let rpc_id = self.next_rpc_id();
         let node_id = self.engines[engine].nodes[node];
@@ -412,7 +404,9 @@ impl SimWorld {
             format!("engine {engine} asks node {node_id}, call {rpc_id}: {}", debug_line(&request))
         });
         let machine = self.record_request(engine, rpc_id, node, kind);
-        self.queue.push(self.now + timeout, SimEvent::EngineTimeout { engine, rpc_id });
+        let wait_ms = if let EngineRequest::Checkout(item) = &request { item.wait_ms } else { 0 };
+        let at = self.now + REQUEST_TIMEOUT + wait_ms * MS;
+        self.queue.push(at, SimEvent::EngineTimeout { engine, rpc_id });
         self.send_to_machine(engine, machine, rpc_id, request);
         rpc_id
     }
@@ -427,6 +421,7 @@ impl SimWorld {
     ) -> MachineIndex {
         let machine = self.machine_for(self.link_owner(engine), node);
         let rpc = EngineRpc {
+            id: rpc_id,
             sent: self.engine_moment(engine),
             node,
             kind,

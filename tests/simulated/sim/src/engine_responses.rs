@@ -11,7 +11,7 @@ use leasehold_machines::clock::{MS, TrueTime};
 use leasehold_messages::{Denial, DenialKind, FeatureUnits};
 
 use crate::checkers::LapseCause;
-use crate::engine::{EngineRpc, EngineStage, LicensedCall, NodeSlot, RpcKind};
+use crate::engine::{EngineRpc, EngineStage, LicensedCall, RpcKind};
 use crate::event::{EngineIndex, MachineIndex, RpcId, SimEngineResponse};
 use crate::mutation::Mutation;
 use crate::network::DeliveryOutcome;
@@ -38,7 +38,7 @@ impl SimWorld {
         if !accepts_late_responses {
             self.engines[engine].rpcs_in_flight.remove(&rpc_id);
         }
-        self.on_request_failed(engine, rpc_id, &rpc, NO_ANSWER);
+        self.on_request_failed(engine, &rpc, NO_ANSWER);
         self.set_engine_wake(engine);
     }
 
@@ -60,13 +60,13 @@ impl SimWorld {
                 self.on_last_renewal_response(engine, &rpc, call, response)
             }
             (_, SimEngineResponse::Refused) => {
-                self.on_request_failed(engine, rpc_id, &rpc, CONNECTION_REFUSED)
+                self.on_request_failed(engine, &rpc, CONNECTION_REFUSED)
             }
             (
                 RpcKind::Checkout { request },
                 SimEngineResponse::Granted { receipt, valid_for_ms },
             ) => {
-                self.on_granted(engine, rpc_id, &rpc, *request, receipt, valid_for_ms);
+                self.on_granted(engine, &rpc, *request, receipt, valid_for_ms);
             }
             (
                 RpcKind::Renew { receipt: sent_receipt },
@@ -74,13 +74,13 @@ impl SimWorld {
             ) => {
                 self.final_check.has_switched_since_request |=
                     receipt.is_some() && self.is_switching_pools();
-                self.on_renewed(engine, rpc_id, &rpc, sent_receipt, receipt, valid_for_ms);
+                self.on_renewed(engine, &rpc, sent_receipt, receipt, valid_for_ms);
             }
             (RpcKind::Checkout { .. }, SimEngineResponse::Denied(denial)) => {
                 if denial.reason == DenialKind::Exhausted {
-                    self.check_exhausted_denial(engine, rpc_id, &rpc);
+                    self.check_exhausted_denial(engine, &rpc);
                 }
-                self.on_checkout_denied(engine, rpc_id, rpc.node, &denial);
+                self.on_checkout_denied(engine, &rpc, &denial);
             }
             (
                 RpcKind::Renew { .. },
@@ -90,13 +90,13 @@ impl SimWorld {
                 }),
             ) => self.on_evicted(engine, rpc_id),
             (RpcKind::Renew { .. }, SimEngineResponse::Denied(denial)) => {
-                self.note_current_renewal_failure(engine, rpc_id, &rpc, denial.reason.as_str());
-                self.on_renewal_denied(engine, rpc_id, rpc.node, &denial);
+                self.note_current_renewal_failure(engine, &rpc, denial.reason.as_str());
+                self.on_renewal_denied(engine, &rpc, &denial);
             }
             (RpcKind::Checkin { .. }, SimEngineResponse::Denied(denial))
                 if denial.retry_after_ms > 0 =>
             {
-                self.on_request_failed(engine, rpc_id, &rpc, "not now");
+                self.on_request_failed(engine, &rpc, "not now");
             }
             (RpcKind::Checkin { receipt, .. }, SimEngineResponse::Accepted) => {
                 self.note_checkin(&rpc, receipt);
@@ -139,13 +139,13 @@ impl SimWorld {
     pub(crate) fn note_current_renewal_failure(
         &mut self,
         engine: EngineIndex,
-        rpc_id: RpcId,
+
         rpc: &EngineRpc,
         failure: &str,
     ) {
         let moment = self.engine_moment(engine);
         if let EngineStage::Licensed(licensed) = &self.engines[engine].stage
-            && licensed.rpc_id == Some(rpc_id)
+            && licensed.rpc_id == Some(rpc.id)
             && moment < licensed.valid_until
         {
             self.note_failed_renewal(engine, rpc, failure);
@@ -154,22 +154,16 @@ impl SimWorld {
 
     /// Retries a request that timed out or was refused. A renewal or check-in goes to the next
     /// node. A checkout goes to the same node in half of the cases.
-    fn on_request_failed(
-        &mut self,
-        engine: EngineIndex,
-        rpc_id: RpcId,
-        rpc: &EngineRpc,
-        failure: &str,
-    ) {
+    fn on_request_failed(&mut self, engine: EngineIndex, rpc: &EngineRpc, failure: &str) {
         let moment = self.engine_moment(engine);
-        self.note_current_renewal_failure(engine, rpc_id, rpc, failure);
+        self.note_current_renewal_failure(engine, rpc, failure);
         if failure == NO_ANSWER || failure == CONNECTION_REFUSED {
             self.engines[engine].avoid(rpc.node, moment);
         }
         let next_node = self.engines[engine].node_after(rpc.node, moment);
         let retries_same_node = self.rng.chance_per_mille(500);
         match &mut self.engines[engine].stage {
-            EngineStage::Requesting(attempt) if attempt.rpc_id == Some(rpc_id) => {
+            EngineStage::Requesting(attempt) if attempt.rpc_id == Some(rpc.id) => {
                 attempt.rpc_id = None;
                 if retries_same_node {
                     self.event_counts.count("fault checkout retried at the same node");
@@ -179,7 +173,7 @@ impl SimWorld {
                 }
                 attempt.try_at = moment + RETRY_DELAY_MS;
             }
-            EngineStage::Licensed(licensed) if licensed.rpc_id == Some(rpc_id) => {
+            EngineStage::Licensed(licensed) if licensed.rpc_id == Some(rpc.id) => {
                 licensed.rpc_id = None;
                 licensed.node = next_node;
                 licensed.renew_at = moment + RETRY_DELAY_MS;
@@ -209,7 +203,7 @@ impl SimWorld {
     fn on_granted(
         &mut self,
         engine: EngineIndex,
-        rpc_id: RpcId,
+
         rpc: &EngineRpc,
         request: RequestId,
         receipt: Vec<u8>,
@@ -228,7 +222,7 @@ impl SimWorld {
             // The engine waits for this grant, and it is still valid.
             EngineStage::Requesting(attempt)
                 if attempt.item.request == request
-                    && (attempt.rpc_id == Some(rpc_id) || rpc.has_timed_out)
+                    && (attempt.rpc_id == Some(rpc.id) || rpc.has_timed_out)
                     && moment < valid_until =>
             {
                 let requested = attempt.item.lines.clone();
@@ -238,7 +232,7 @@ impl SimWorld {
             // answer.
             EngineStage::Requesting(attempt)
                 if attempt.item.request == request
-                    && attempt.rpc_id.is_some_and(|current| current != rpc_id) =>
+                    && attempt.rpc_id.is_some_and(|current| current != rpc.id) =>
             {
                 self.event_counts.count("late grant of a request that is being retried");
             }
@@ -250,7 +244,7 @@ impl SimWorld {
             EngineStage::Idle { .. } | EngineStage::Requesting(_) | EngineStage::Licensed(_) => {
                 self.event_counts.count("grant given back");
                 if let EngineStage::Requesting(attempt) = &mut self.engines[engine].stage
-                    && attempt.rpc_id == Some(rpc_id)
+                    && attempt.rpc_id == Some(rpc.id)
                 {
                     attempt.rpc_id = None;
                     // A retry with the same id would get the same grant.
@@ -320,7 +314,7 @@ impl SimWorld {
     fn on_renewed(
         &mut self,
         engine: EngineIndex,
-        rpc_id: RpcId,
+
         rpc: &EngineRpc,
         sent_receipt: &[u8],
         new_receipt: Option<Vec<u8>>,
@@ -346,7 +340,7 @@ impl SimWorld {
             EngineStage::Licensed(licensed)
                 if licensed.receipt == sent_receipt && moment < licensed.valid_until =>
             {
-                if licensed.rpc_id == Some(rpc_id) || rpc.has_timed_out {
+                if licensed.rpc_id == Some(rpc.id) || rpc.has_timed_out {
                     licensed.rpc_id = None;
                 }
                 if let Some((new_receipt, content)) = new_receipt.zip(new_content) {
@@ -376,7 +370,7 @@ impl SimWorld {
             EngineStage::Licensed(licensed)
                 if licensed.earlier_receipts.iter().any(|earlier| earlier == sent_receipt) =>
             {
-                licensed.rpc_id = licensed.rpc_id.filter(|current| *current != rpc_id);
+                licensed.rpc_id = licensed.rpc_id.filter(|current| *current != rpc.id);
                 self.event_counts.count("late renewal of a checkout that has moved on");
             }
             EngineStage::Idle { .. } | EngineStage::Requesting(_) | EngineStage::Licensed(_) => {
@@ -404,18 +398,12 @@ impl SimWorld {
 
     /// Retries at the next node, with a new request id, if only this node can't grant now. Any
     /// other denial is final.
-    fn on_checkout_denied(
-        &mut self,
-        engine: EngineIndex,
-        rpc_id: RpcId,
-        node: NodeSlot,
-        denial: &Denial,
-    ) {
+    fn on_checkout_denied(&mut self, engine: EngineIndex, rpc: &EngineRpc, denial: &Denial) {
         let moment = self.engine_moment(engine);
         let request = RequestId(self.rng.bytes16());
-        let next_node = self.engines[engine].node_after(node, moment);
+        let next_node = self.engines[engine].node_after(rpc.node, moment);
         let EngineStage::Requesting(attempt) = &mut self.engines[engine].stage else { return };
-        if attempt.rpc_id != Some(rpc_id) {
+        if attempt.rpc_id != Some(rpc.id) {
             return;
         }
         attempt.rpc_id = None;
@@ -443,17 +431,11 @@ impl SimWorld {
     }
 
     /// Retries at the next node, unless the checkout has expired.
-    fn on_renewal_denied(
-        &mut self,
-        engine: EngineIndex,
-        rpc_id: RpcId,
-        node: NodeSlot,
-        denial: &Denial,
-    ) {
+    fn on_renewal_denied(&mut self, engine: EngineIndex, rpc: &EngineRpc, denial: &Denial) {
         let moment = self.engine_moment(engine);
-        let next_node = self.engines[engine].node_after(node, moment);
+        let next_node = self.engines[engine].node_after(rpc.node, moment);
         let EngineStage::Licensed(licensed) = &mut self.engines[engine].stage else { return };
-        if licensed.rpc_id != Some(rpc_id) {
+        if licensed.rpc_id != Some(rpc.id) {
             return;
         }
         licensed.rpc_id = None;

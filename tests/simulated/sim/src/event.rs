@@ -22,7 +22,8 @@ pub(crate) enum SimEvent {
     AtMachine {
         machine: MachineIndex,
         from: EngineIndex,
-        message: EngineEnvelope,
+        rpc_id: RpcId,
+        request: EngineRequest,
     },
     AtProcess(ProcessIndex, ProcessEvent),
     /// A node's response arrives at an engine.
@@ -122,13 +123,6 @@ pub(crate) enum FinalCheckStep {
     CheckServedAtCore {
         attempt: usize,
     },
-}
-
-/// An engine's request on the network.
-#[derive(Clone, Debug)]
-pub(crate) struct EngineEnvelope {
-    pub(crate) rpc_id: RpcId,
-    pub(crate) request: EngineRequest,
 }
 
 #[derive(Clone, Debug)]

@@ -11,8 +11,7 @@ use leasehold_ledger::{ActivationCause, SetState};
 use leasehold_machines::clock::{MS, TrueTime};
 use leasehold_machines::commands::resume_command;
 
-use crate::event::SimEvent;
-use crate::fault::{FailoverOrder, SimFault};
+use crate::fault::FailoverOrder;
 use crate::mutation::Mutation;
 use crate::world::SimWorld;
 
@@ -30,13 +29,7 @@ pub(crate) struct BackupWatch {
 }
 
 impl SimWorld {
-    /// Appends the command for an order, or retries in 200 ms if there is no leader.
     pub(crate) fn apply_operator_order(&mut self, order: FailoverOrder) {
-        if self.raft.leader.is_none() {
-            let fault = SimEvent::Fault(SimFault::Order(order));
-            self.queue.push(self.now + 200 * MS, fault);
-            return;
-        }
         let set = self.entitlements.backup_set();
         let command = match order {
             FailoverOrder::Activate { for_ms } => {

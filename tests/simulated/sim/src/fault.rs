@@ -132,6 +132,20 @@ pub(crate) enum SimFault {
     },
 }
 
+impl SimFault {
+    /// Whether an operator retries it until there is a leader.
+    pub(crate) fn waits_for_leader(&self) -> bool {
+        matches!(
+            self,
+            Self::Members(_)
+                | Self::NewEntitlement
+                | Self::ChangeTimings(_)
+                | Self::Tenants(_)
+                | Self::Order(_)
+        )
+    }
+}
+
 /// An operator's order for sites and backup sets. Site 0 is the one that the backup set covers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum FailoverOrder {

@@ -42,6 +42,9 @@ impl SimWorld {
             return;
         }
         self.trace(|| format!("fault {fault:?}"));
+        if fault.waits_for_leader() && self.raft.leader.is_none() {
+            return self.queue.push(self.now + 200 * MS, SimEvent::Fault(fault.clone()));
+        }
         match *fault {
             SimFault::Crash { victim, downtime, is_proven } => {
                 self.crash_victim(victim, downtime, is_proven)
@@ -431,10 +434,9 @@ impl SimWorld {
     ) {
         let Some(original) = self.resolve_victim(FaultTarget::Machine(machine)) else { return };
         let node = self.machines[original].node;
-        let has_duplicate = self.machines.iter().filter(|other| other.node == node).count() > 1;
         if self.machines[original].process.is_none()
             || self.health[original].is_removed
-            || has_duplicate
+            || self.machines_with(node).count() > 1
         {
             return;
         }
@@ -454,12 +456,7 @@ impl SimWorld {
         self.queue.push(self.now + lasts, SimEvent::Retire { machine: original });
     }
 
-    /// Appends an operator's change of the timings, or retries in 200 ms if there is no leader.
     fn change_timings(&mut self, timings: Timings) {
-        if self.raft.leader.is_none() {
-            self.queue.push(self.now + 200 * MS, SimEvent::Fault(SimFault::ChangeTimings(timings)));
-            return;
-        }
         let after = self.raft.ledger.timings_change_number();
         self.append(vec![Command::SetTimings { after, timings }], None);
     }
@@ -471,13 +468,7 @@ impl SimWorld {
         }
     }
 
-    /// Installs the next entitlement, or retries in 200 ms if there is no leader.
     fn replace_entitlement(&mut self) {
-        if self.raft.leader.is_none() {
-            let at = self.now + 200 * MS;
-            self.queue.push(at, SimEvent::Fault(SimFault::NewEntitlement));
-            return;
-        }
         self.event_counts.count("fault entitlement replaced");
         let command = self.entitlements.next_entitlement(&mut self.rng);
         self.append(vec![command], None);

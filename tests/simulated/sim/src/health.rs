@@ -140,10 +140,8 @@ impl SimWorld {
         // If two processes run with this node id, messages of the second one would be mixed up with
         // those of the first.
         let node = self.machines[machine].node;
-        let with_same_id =
-            self.machines.iter().filter(|other| other.node == node && other.process.is_some());
         // The leader measures the time without responses in heartbeats, and a paused node sends none.
-        if self.is_paused(self.machines[machine].process?) || with_same_id.count() > 1 {
+        if self.is_paused(self.machines[machine].process?) || self.count_processes(node) > 1 {
             return None;
         }
         let node_peer = NetworkPeer::Machine(machine);
@@ -188,13 +186,11 @@ impl SimWorld {
     /// Whether the process is the only one of an admitted node, and no predecessor may have its lease.
     fn may_hold_lease(&self, process: ProcessIndex) -> bool {
         let ClusterProcess { machine, node, id, ended_predecessors, .. } = &self.processes[process];
-        let with_same_id =
-            self.machines.iter().filter(|other| other.node == *node && other.process.is_some());
         let is_of_predecessor = |lease: &LeaseRecord| {
             lease.live && lease.process != *id && !ended_predecessors.contains(&lease.process)
         };
         self.health[*machine].is_member()
-            && with_same_id.count() == 1
+            && self.count_processes(*node) == 1
             && self.raft.ledger.node(*node).is_some_and(|record| {
                 record.fence.is_none()
                     && !record.removed

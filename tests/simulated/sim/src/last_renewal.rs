@@ -8,7 +8,6 @@ use leasehold_machines::clock::{MS, TrueTime};
 
 use crate::engine::{EngineRpc, LicensedCall, NodeSlot, RpcKind};
 use crate::event::{EngineIndex, SimEngineResponse, SimEvent};
-use crate::plan::REQUEST_TIMEOUT;
 use crate::world::SimWorld;
 
 /// The attempts may last as long as a dead node's lease, so they need a pause.
@@ -44,14 +43,7 @@ impl SimWorld {
             age_ms: moment.since(call.sent).max(1),
             uncounted_ms: 0,
         };
-        let node = call.node;
-        self.send_engine_request(
-            engine,
-            node,
-            RpcKind::LastRenewal(call),
-            request,
-            REQUEST_TIMEOUT,
-        );
+        self.send_engine_request(engine, call.node, RpcKind::LastRenewal(call), request);
     }
 
     pub(crate) fn on_last_renewal_response(

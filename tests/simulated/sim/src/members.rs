@@ -4,7 +4,7 @@
 
 use leasehold_ledger::command::Command;
 use leasehold_ledger::id::Epoch;
-use leasehold_machines::clock::{MS, TrueTime};
+use leasehold_machines::clock::TrueTime;
 use leasehold_machines::commands::removal_commands;
 
 use crate::event::{MachineIndex, SimEvent};
@@ -12,12 +12,7 @@ use crate::fault::{FaultTarget, MembershipFault, SimFault};
 use crate::world::SimWorld;
 
 impl SimWorld {
-    /// Carries out a change, or retries it in 200 ms if there is no leader.
     pub(crate) fn change_members(&mut self, change: MembershipFault) {
-        if self.raft.leader.is_none() {
-            self.queue.push(self.now + 200 * MS, SimEvent::Fault(SimFault::Members(change)));
-            return;
-        }
         match change {
             MembershipFault::Remove { machine } => self.remove_member(machine),
             MembershipFault::Wipe { victim, downtime } => self.wipe_disk(victim, downtime),
@@ -50,8 +45,7 @@ impl SimWorld {
     fn wipe_disk(&mut self, victim: FaultTarget, downtime: TrueTime) {
         let Some(machine) = self.resolve_victim(victim) else { return };
         let host = &self.machines[machine];
-        let has_duplicate =
-            self.machines.iter().filter(|other| other.node == host.node).count() > 1;
+        let has_duplicate = self.machines_with(host.node).count() > 1;
         if host.process.is_none() || !self.health[machine].is_member() || has_duplicate {
             return;
         }
@@ -80,8 +74,7 @@ impl SimWorld {
         self.health[machine].replaced_at = Some(self.now);
         let node = self.machines[machine].node;
         // The operator says that the node is powered off only if no process runs with its id.
-        let mut same_id = self.machines.iter().filter(|other| other.node == node);
-        let powered_off = same_id.all(|other| other.process.is_none());
+        let powered_off = self.count_processes(node) == 0;
         self.event_counts.count(if powered_off {
             "fault node fenced that is off"
         } else {

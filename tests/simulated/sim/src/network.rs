@@ -11,8 +11,7 @@ use leasehold_machines::EngineRequest;
 use leasehold_machines::clock::{MS, SECOND, TrueTime};
 
 use crate::event::{
-    EngineEnvelope, EngineIndex, MachineIndex, ProcessEvent, ProcessIndex, RpcId,
-    SimEngineResponse, SimEvent,
+    EngineIndex, MachineIndex, ProcessEvent, ProcessIndex, RpcId, SimEngineResponse, SimEvent,
 };
 use crate::plan::DelayRange;
 use crate::world::SimWorld;
@@ -123,8 +122,7 @@ impl SimWorld {
         rpc_id: RpcId,
         request: EngineRequest,
     ) {
-        let message = EngineEnvelope { rpc_id, request };
-        let event = SimEvent::AtMachine { machine: to, from, message };
+        let event = SimEvent::AtMachine { machine: to, from, rpc_id, request };
         let delay = self.plan.network.engine_delay;
         let outcome = self.send(NetworkPeer::Engine(from), NetworkPeer::Machine(to), delay, &event);
         self.record_delivery(from, rpc_id, outcome);

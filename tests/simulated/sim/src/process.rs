@@ -20,9 +20,7 @@ use leasehold_messages::{
 use leasehold_types::entitlement::Date;
 
 use crate::deadlines::{MOVE_TIMEOUT_MS, OperationTimes};
-use crate::event::{
-    EngineEnvelope, EngineIndex, ProcessEvent, ProcessIndex, RpcId, SimEngineResponse,
-};
+use crate::event::{EngineIndex, ProcessEvent, ProcessIndex, RpcId, SimEngineResponse};
 use crate::mutation::Mutation;
 use crate::trace::debug_line;
 use crate::world::SimWorld;
@@ -231,10 +229,10 @@ impl SimWorld {
         &mut self,
         process: ProcessIndex,
         engine: EngineIndex,
-        message: EngineEnvelope,
+        rpc_id: RpcId,
+        request: EngineRequest,
     ) {
         let now = self.clock_of(process);
-        let EngineEnvelope { rpc_id, request } = message;
         self.remember_renewal(engine, &request);
         let ticket = self.next_ticket();
         let received = ReceivedRequest {

@@ -15,7 +15,7 @@ use leasehold_messages::{FeatureUnits, ResponseTicket};
 
 use crate::deadlines::DECISION_TIMEOUT_MS;
 use crate::engine::{EngineRpc, EngineStage};
-use crate::event::{EngineIndex, ProcessIndex, RpcId};
+use crate::event::{EngineIndex, ProcessIndex};
 use crate::network::DeliveryOutcome;
 use crate::process::ReceivedRequest;
 use crate::tenants::free_at_node;
@@ -156,16 +156,11 @@ impl SimWorld {
     }
 
     /// Checks an `Exhausted` denial: the requested units must not have been idle for long.
-    pub(crate) fn check_exhausted_denial(
-        &mut self,
-        engine: EngineIndex,
-        rpc_id: RpcId,
-        rpc: &EngineRpc,
-    ) {
+    pub(crate) fn check_exhausted_denial(&mut self, engine: EngineIndex, rpc: &EngineRpc) {
         // Units that were idle at the last check may be in use by now.
         self.update_surplus();
         let EngineStage::Requesting(attempt) = &self.engines[engine].stage else { return };
-        if attempt.rpc_id != Some(rpc_id) {
+        if attempt.rpc_id != Some(rpc.id) {
             return;
         }
         let elapsed = self.now - rpc.sent_at;

@@ -258,11 +258,9 @@ impl SimWorld {
     /// The machine that an engine reaches at the address of the node in `slot` of its list. If two
     /// machines have the same node id, the older one keeps half of the engines while it runs.
     pub(crate) fn machine_for(&self, engine: EngineIndex, slot: NodeSlot) -> MachineIndex {
-        let node = self.engines[engine].nodes[slot];
-        let mut candidates: Vec<MachineIndex> =
-            (0..self.machines.len()).filter(|index| self.machines[*index].node == node).collect();
-        let newest = candidates.pop().unwrap_or(0);
-        match candidates.pop() {
+        let mut candidates = self.machines_with(self.engines[engine].nodes[slot]);
+        let newest = candidates.next_back().unwrap_or(0);
+        match candidates.next_back() {
             Some(older) if engine.is_multiple_of(2) && self.machines[older].process.is_some() => {
                 older
             }
@@ -321,13 +319,13 @@ impl SimWorld {
 
     fn handle(&mut self, event: SimEvent) {
         match event {
-            SimEvent::AtMachine { machine, from, message } => {
+            SimEvent::AtMachine { machine, from, rpc_id, request } => {
                 match self.machines[machine].process {
                     Some(process) => {
-                        self.note_request(machine, &message.request);
-                        self.on_engine_request(process, from, message);
+                        self.note_request(machine, &request);
+                        self.on_engine_request(process, from, rpc_id, request);
                     }
-                    None => self.refuse_connection(from, message.rpc_id, machine),
+                    None => self.refuse_connection(from, rpc_id, machine),
                 }
             }
             SimEvent::AtProcess(process, event) => self.handle_at_process(process, event),

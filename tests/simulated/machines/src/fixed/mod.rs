@@ -1,4 +1,4 @@
-//! The driver for scripts and measurements, which need no chance. This file has its faults and timers,
+//! The driver for scripts and measurements, which has no randomness. This file has its faults and timers,
 //! and `network` its messages and its log.
 
 mod network;
@@ -58,7 +58,7 @@ pub struct ClusterSetup {
     pub clock: LocalClock,
 }
 
-/// How a machine is connected.
+/// What this driver adds to a machine.
 #[derive(Default)]
 pub struct MachineHost {
     pub link: MachineLink,
@@ -246,8 +246,7 @@ impl<Hooks: ClusterHooks> FixedDelayDriver<Hooks> {
     }
 
     pub fn connected_machine(&self, node: NodeId) -> Option<MachineIndex> {
-        (0..self.hosts.len())
-            .find(|index| self.machines[*index].node == node && self.is_connected(*index))
+        self.machines_with(node).find(|index| self.is_connected(*index))
     }
 
     /// Calls `work` if the machine has a process. Its effects wait for [`Self::perform_effects`].

@@ -236,9 +236,9 @@ impl<Hooks: ClusterHooks> FixedDelayDriver<Hooks> {
     fn peers(&self, process: ProcessIndex, node: NodeId) -> impl Iterator<Item = MachineIndex> {
         let is_behind = self.link_of(process) == MachineLink::BehindCut;
         let side = if is_behind { MachineLink::BehindCut } else { MachineLink::Connected };
-        (0..self.hosts.len()).filter(move |index| {
+        self.machines_with(node).filter(move |index| {
             let host = &self.hosts[*index];
-            self.machines[*index].node == node && host.link == side && !host.is_powered_off
+            host.link == side && !host.is_powered_off
         })
     }
 

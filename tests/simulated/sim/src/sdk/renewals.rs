@@ -65,7 +65,7 @@ impl SimWorld {
                 && self.has_valid_license(line)
                 && let Some(rpc) = self.engines[line].rpcs_in_flight.remove(&rpc_id)
             {
-                self.note_current_renewal_failure(line, rpc_id, &rpc, failure);
+                self.note_current_renewal_failure(line, &rpc, failure);
             }
         }
     }

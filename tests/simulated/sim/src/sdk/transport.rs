@@ -9,7 +9,7 @@ use leasehold_machines::clock::{MS, TrueTime};
 use leasehold_wire::v1::{self, checkout_answer};
 
 use super::{FIRST_LINE, SdkRequest};
-use crate::event::{EngineEnvelope, MachineIndex, ProcessIndex, RpcId, SimEvent};
+use crate::event::{MachineIndex, ProcessIndex, RpcId, SimEvent};
 use crate::network::NetworkPeer;
 use crate::testbed::wire::{self, EncodeAnswers};
 use crate::trace::debug_line;
@@ -167,10 +167,11 @@ impl SimWorld {
         };
         let mut answers = Vec::new();
         for request in requests {
-            let message = EngineEnvelope { rpc_id: self.next_rpc_id(), request };
-            self.trace(|| format!("call {rpc_id} arrives with item {}", message.rpc_id));
-            answers.push((message.rpc_id, None));
-            self.queue.push(self.now, SimEvent::AtMachine { machine, from: FIRST_LINE, message });
+            let item = self.next_rpc_id();
+            self.trace(|| format!("call {rpc_id} arrives with item {item}"));
+            answers.push((item, None));
+            let arrival = SimEvent::AtMachine { machine, from: FIRST_LINE, rpc_id: item, request };
+            self.queue.push(self.now, arrival);
         }
         self.program().batches.push(ReceivedBatch { rpc_id, encode, answers });
     }

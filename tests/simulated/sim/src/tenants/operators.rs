@@ -12,10 +12,10 @@ use leasehold_ledger::id::{ClientId, FeatureId, ShortText, TenantName};
 use leasehold_ledger::policy::{CallTag, EvictionFilter, Policy, TenantRules};
 use leasehold_ledger::units::Units;
 use leasehold_ledger::{FLOOR_LEVEL, SupportedLevels, TenantCommand};
-use leasehold_machines::clock::{MS, SECOND};
+use leasehold_machines::clock::SECOND;
 use leasehold_machines::commands::{announcement, parse};
 
-use crate::event::{EngineIndex, SimEvent};
+use crate::event::EngineIndex;
 use crate::fault::SimFault;
 use crate::rng::SeededRng;
 use crate::world::SimWorld;
@@ -76,11 +76,7 @@ impl SimWorld {
         }
     }
 
-    /// Appends the commands of an action, or retries in 200 ms if it is not possible yet.
     pub(crate) fn apply_tenant_fault(&mut self, fault: TenantFault) {
-        if self.raft.leader.is_none() {
-            return self.queue.push(self.now + 200 * MS, SimEvent::Fault(SimFault::Tenants(fault)));
-        }
         let (kind, commands) = match fault {
             TenantFault::NewPolicy => ("fault policy replaced", vec![self.next_policy()]),
             TenantFault::Evict => ("fault eviction ordered", vec![self.random_eviction()]),

@@ -20,9 +20,7 @@ use leasehold_machines::EngineRequest;
 use leasehold_machines::clock::{MS, SECOND, TrueTime};
 use leasehold_machines::commands::{parse, place_command, unlimited_at};
 
-use crate::event::{
-    EngineEnvelope, EngineIndex, MachineIndex, ProcessEvent, ProcessIndex, RpcId, SimEvent,
-};
+use crate::event::{EngineIndex, MachineIndex, ProcessEvent, ProcessIndex, RpcId, SimEvent};
 use crate::fault::{FaultTarget, MembershipFault, SimFault};
 use crate::plan::{FaultProfile, PROFILE_PERIOD};
 use crate::world::SimWorld;
@@ -189,11 +187,8 @@ impl SimWorld {
                 handed_over.and_then(|checkout| self.two_sites.renewals.remove(checkout))
         {
             // An earlier attempt of the renewal, for which the engine waits no more, reaches the next process.
-            let message = EngineEnvelope { rpc_id: RpcId::MAX, request };
-            self.queue.push(
-                started_at + MAX_WRITE_TIME + MS,
-                SimEvent::AtMachine { machine, from, message },
-            );
+            let arrival = SimEvent::AtMachine { machine, from, rpc_id: RpcId::MAX, request };
+            self.queue.push(started_at + MAX_WRITE_TIME + MS, arrival);
         }
     }
 
