@@ -228,7 +228,7 @@ mutations! {
     UnansweredWorkRepeated = ("an engine repeats unanswered work without a number", 0)
         => ["metering"],
     /// Caps: nodes grant new checkouts without permits.
-    CheckoutNeedsNoPermit = ("a new checkout needs no permit", 1_000_000_002)
+    CheckoutNeedsNoPermit = ("a new checkout needs no permit", 1_000_000_006)
         => ["above its cap"],
     /// Caps: a node takes a call over only if a permit is free.
     RunningCallNeedsPermit = ("a running call needs a permit", 1_040_000_032)
@@ -415,7 +415,7 @@ mutations! {
     SuspectedPermitsNotLocked = ("permits of a suspected node deny callers", 40)
         => ["service: too many denials"],
     /// Caps: the leader suspects nodes that have no fault, so that caps grow by their permits.
-    HealthyNodeSuspected = ("a cap grows for a healthy node", 1_000_000_008)
+    HealthyNodeSuspected = ("a cap grows for a healthy node", 1_000_000_020)
         => ["above its cap"],
     /// Contracts: the ledger does not learn of midnight.
     MidnightMissed = ("a term goes on after midnight", 33)
