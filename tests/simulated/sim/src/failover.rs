@@ -11,8 +11,7 @@ use leasehold_ledger::{ActivationCause, SetState};
 use leasehold_machines::clock::{MS, TrueTime};
 use leasehold_machines::commands::resume_command;
 
-use crate::event::SimEvent;
-use crate::fault::{FailoverOrder, SimFault};
+use crate::fault::FailoverOrder;
 use crate::mutation::Mutation;
 use crate::world::SimWorld;
 
@@ -30,13 +29,7 @@ pub(crate) struct BackupWatch {
 }
 
 impl SimWorld {
-    /// Appends the command for an order, or retries in 200 ms if there is no leader.
     pub(crate) fn apply_operator_order(&mut self, order: FailoverOrder) {
-        if self.raft.leader.is_none() {
-            let fault = SimEvent::Fault(SimFault::Order(order));
-            self.queue.push(self.now + 200 * MS, fault);
-            return;
-        }
         let set = self.entitlements.backup_set();
         let command = match order {
             FailoverOrder::Activate { for_ms } => {
@@ -77,7 +70,8 @@ impl SimWorld {
     /// time with a working leader counts.
     pub(crate) fn check_backup_activates(&mut self) {
         self.save_stale_sets();
-        let outage = if self.has_working_leader() { self.outage_without_backup() } else { None };
+        let outage =
+            if self.working_leader().is_some() { self.outage_without_backup() } else { None };
         let Some(outage) = outage else {
             self.backup_watch.pending = None;
             return;
@@ -114,16 +108,6 @@ impl SimWorld {
         {
             self.forged.stale_sets = Some(self.raft.ledger.sets().clone());
         }
-    }
-
-    /// Whether the leader has a quorum, runs its allocator, and commits and applies entries.
-    fn has_working_leader(&self) -> bool {
-        let Some(leader) = self.raft.leader else { return false };
-        let leader_state = self.processes[leader].leader_state.as_ref();
-        let applies_at = self.machines[self.processes[leader].machine].apply_stalled_until;
-        self.has_quorum(leader)
-            && leader_state.is_some_and(|state| state.term == self.raft.term)
-            && self.raft.stalled_until.max(applies_at) <= self.now
     }
 
     /// Checks that an outage activates the backup set only while the site is down.

@@ -11,8 +11,7 @@ use leasehold_machines::EngineRequest;
 use leasehold_machines::clock::{MS, SECOND, TrueTime};
 
 use crate::event::{
-    EngineEnvelope, EngineIndex, MachineIndex, ProcessIndex, RpcId, SimEngineResponse, SimEvent,
-    SimPeerMessage,
+    EngineIndex, MachineIndex, ProcessEvent, ProcessIndex, RpcId, SimEngineResponse, SimEvent,
 };
 use crate::plan::DelayRange;
 use crate::world::SimWorld;
@@ -91,11 +90,11 @@ impl SimWorld {
         &mut self,
         from: ProcessIndex,
         to: ProcessIndex,
-        message: SimPeerMessage,
+        message: ProcessEvent,
     ) {
         let from_machine = self.processes[from].machine;
         let to_machine = self.processes[to].machine;
-        let event = SimEvent::AtProcess { process: to, message };
+        let event = SimEvent::AtProcess(to, message);
         if from_machine == to_machine {
             // Messages within a machine are never lost, but they take some time.
             let at = self.now + self.rng.below(MS);
@@ -111,7 +110,7 @@ impl SimWorld {
         );
         if outcome.is_late_or_lost() {
             for machine in [from_machine, to_machine] {
-                self.machines[machine].health.last_message_fault_at = Some(self.now);
+                self.health[machine].last_message_fault_at = Some(self.now);
             }
         }
     }
@@ -123,8 +122,7 @@ impl SimWorld {
         rpc_id: RpcId,
         request: EngineRequest,
     ) {
-        let message = EngineEnvelope { rpc_id, request };
-        let event = SimEvent::AtMachine { machine: to, from, message };
+        let event = SimEvent::AtMachine { machine: to, from, rpc_id, request };
         let delay = self.plan.network.engine_delay;
         let outcome = self.send(NetworkPeer::Engine(from), NetworkPeer::Machine(to), delay, &event);
         self.record_delivery(from, rpc_id, outcome);

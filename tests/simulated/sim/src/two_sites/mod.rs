@@ -20,7 +20,7 @@ use leasehold_machines::EngineRequest;
 use leasehold_machines::clock::{MS, SECOND, TrueTime};
 use leasehold_machines::commands::{parse, place_command, unlimited_at};
 
-use crate::event::{EngineEnvelope, EngineIndex, MachineIndex, ProcessIndex, RpcId, SimEvent};
+use crate::event::{EngineIndex, MachineIndex, ProcessEvent, ProcessIndex, RpcId, SimEvent};
 use crate::fault::{FaultTarget, MembershipFault, SimFault};
 use crate::plan::{FaultProfile, PROFILE_PERIOD};
 use crate::world::SimWorld;
@@ -148,7 +148,7 @@ impl SimWorld {
             self.store_record(process, &record);
         }
         let at = self.now + self.rng.between(MS, MAX_WRITE_TIME);
-        self.queue.push(at, SimEvent::RecordSaved { process, record });
+        self.schedule(at, process, ProcessEvent::RecordSaved(record));
     }
 
     pub(crate) fn on_record_saved(&mut self, process: ProcessIndex, record: &AutonomyRecord) {
@@ -187,11 +187,8 @@ impl SimWorld {
                 handed_over.and_then(|checkout| self.two_sites.renewals.remove(checkout))
         {
             // An earlier attempt of the renewal, for which the engine waits no more, reaches the next process.
-            let message = EngineEnvelope { rpc_id: RpcId::MAX, request };
-            self.queue.push(
-                started_at + MAX_WRITE_TIME + MS,
-                SimEvent::AtMachine { machine, from, message },
-            );
+            let arrival = SimEvent::AtMachine { machine, from, rpc_id: RpcId::MAX, request };
+            self.queue.push(started_at + MAX_WRITE_TIME + MS, arrival);
         }
     }
 
