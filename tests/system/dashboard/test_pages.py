@@ -171,6 +171,8 @@ def test_a_phone_shows_the_columns_that_matter(node, sign_in):
         ("denials", "sets", "Free"),
         ("denials", "denials", "Wanted"),
         ("surplus", "features", "Spare"),
+        ("billed", "totals", "Counted"),
+        ("change", "differences", "Afterwards"),
         ("events", "entries", "Action"),
     ]:
         path, fields = PAGES[name]

@@ -1,6 +1,6 @@
 //! The tables of a preview, for `--dry-run` and the dashboard's confirmation.
 
-use leasehold_pages::Column::{Number, Text};
+use leasehold_pages::Column::{MinorText, Number, Text};
 use leasehold_pages::{Cell, Table, Tone};
 use leasehold_wire::v1;
 
@@ -15,9 +15,10 @@ pub fn preview_tables(preview: &v1::Preview) -> impl Iterator<Item = Table> {
         [&row.subject, &row.property, &row.before, &row.after].map(|text| crate::or_dash(text))
     });
     let units = [Text("Site"), Text("Feature"), Number("Units now"), Number("Afterwards")];
+    let states = [Text("Of"), Text("What"), MinorText("Now"), Text("Afterwards")];
     let tables = [
         Table::new("capacities", &units, capacities),
-        Table::new("differences", &["Of", "What", "Now", "Afterwards"].map(Text), differences),
+        Table::new("differences", &states, differences),
     ];
     tables.into_iter().filter(|table| !table.rows.is_empty())
 }

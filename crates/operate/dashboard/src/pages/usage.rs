@@ -13,7 +13,7 @@ use leasehold_display::{
     HISTORY_COLUMNS, format_enum_name, format_rough_duration, format_tenths, has_history_data,
     history_cells,
 };
-use leasehold_pages::Column::{self, Number, Text};
+use leasehold_pages::Column::{self, MinorNumber, MinorText, Number, Text};
 use leasehold_pages::{Block, Button, Cell, Form, Page, Section, Table, build_url};
 use leasehold_wire::v1::{self, HistoryStep};
 use tonic::Status;
@@ -238,9 +238,9 @@ async fn billed_usage_blocks(context: &PageContext) -> Result<Vec<Block>, Status
         Text("Kind of set"),
         Text("Counter"),
         Number("Counted"),
-        Number("Reported"),
-        Number("Acknowledged"),
-        Text("Totals"),
+        MinorNumber("Reported"),
+        MinorNumber("Acknowledged"),
+        MinorText("Totals"),
     ];
     let table = Table::new("totals", &headers, rows)
         .with_empty_text("Nothing was used yet.")
