@@ -148,7 +148,7 @@ async fn the_advice_for_the_units_that_a_dead_node_keeps_ends_its_problem() {
         let mut sets = sets("main", "any");
         sets.push(production_set("third", None, [("tts", 100)]).unwrap());
         let mut operator = Operator::start(3, sets).await;
-        let place = "set place third --home site-3 --away idle --reason test";
+        let place = "set place third --home site-3 --reason test";
         operator.run(&format!("{place} --autonomy {autonomy}")).await;
         wait_until("node 3 holds its set", TIMEOUT, async || {
             (operator.cluster.units_allocated(1, 3).await >= 100).then_some(())
