@@ -11,7 +11,7 @@ import (
 
 func main() {
 	nodes := []leasehold.Node{{Address: "127.0.0.1:7400", Site: "dev"}}
-	client, err := leasehold.Open(leasehold.Config{Nodes: nodes})
+	client, err := leasehold.Open(leasehold.Config{Nodes: nodes, StateDir: "state"})
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -33,6 +33,7 @@ def open_client(nodes: Nodes) -> leasehold.Client:
         ca=nodes.home / "certs/ca.pem",
         certificate=nodes.home / "certs/engine.pem",
         key=nodes.home / "certs/engine-key.pem",
+        state_dir=nodes.home / "state",
         # This vendor's key is new in each run. A real engine has the key in its code.
         vendor_keys=[(nodes.home / "keys/vendor.public.pem").read_bytes()],
     )

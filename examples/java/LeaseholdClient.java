@@ -332,6 +332,9 @@ public final class LeaseholdClient implements AutoCloseable {
         }
         Node node = next(null);
         report = report.toBuilder().setAgeMs(now() - workSince).build();
+        // By now, the cluster may have counted and forgotten it.
+        if (report.getAgeMs() > 1_800_000)
+            report = report.toBuilder().setFirstAttemptClockMs(0).build();
         ReportResponse response = ask(node, stub -> stub.report(report));
         // INVALID_ARGUMENT means that no node will ever accept this report.
         if (response == null && !node.failure.startsWith("INVALID_ARGUMENT")) return;

@@ -196,7 +196,10 @@ class LeaseholdClient {
         const report = { engineInstance: this.#engineInstance, number: ++this.#reports, items };
         // Repeat the same report until a node has answered: the cluster counts each number once.
         await this.#askAll(Infinity, async (node) => {
-          const response = await node.ask('Report', { ...report, ageMs: now() - workSince });
+          const ageMs = now() - workSince;
+          // By now, the cluster may have counted and forgotten it.
+          const clock = ageMs > 1_800_000 ? { firstAttemptClockMs: 0 } : {};
+          const response = await node.ask('Report', { ...report, ageMs, ...clock });
           waitMs = response?.nextAfterMs || REPORT_MS;
           return response;
         });

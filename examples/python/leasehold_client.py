@@ -321,6 +321,8 @@ class Client:
             report.items.extend(items)
         for node in self._in_order():
             report.age_ms = int((now() - self._work_since) * 1000)
+            if report.age_ms > 1_800_000:  # the cluster may have counted and forgotten it
+                report.first_attempt_clock_ms = 0
             response = self._ask(node, "Report", report)
             if response is not None:
                 for it in response.uncounted:

@@ -25,10 +25,10 @@ static inline void on_log(void *user, lh_level level, const char *text) {
 }
 
 static inline lh_status start_checkout(lh_client *client, const char *tenant, const lh_line *lines,
-                                       size_t count, uint32_t wait_ms, uintptr_t recipient,
-                                       uint64_t *ticket, lh_error *error) {
-    return lh_checkout_start_for(client, tenant, lines, count, wait_ms, on_answer,
-                                 (void *)recipient, ticket, error);
+                                       size_t count, uint32_t wait_ms, bool is_optional,
+                                       uintptr_t recipient, uint64_t *ticket, lh_error *error) {
+    return (is_optional ? lh_checkout_start_optional : lh_checkout_start_for)(
+        client, tenant, lines, count, wait_ms, on_answer, (void *)recipient, ticket, error);
 }
 
 static inline void watch_license(lh_license *license, uintptr_t recipient) {

@@ -18,8 +18,9 @@ type Units map[string]uint64
 type CheckoutOption func(*checkoutOptions)
 
 type checkoutOptions struct {
-	tenant string
-	wait   time.Duration
+	tenant     string
+	wait       time.Duration
+	isOptional bool
 }
 
 // WithTenant names the tenant of the call. A name that the operator's policy does not declare
@@ -31,6 +32,12 @@ func WithTenant(tenant string) CheckoutOption {
 // WithWait lets the checkout queue for up to this time, at most a minute, if the units are in use.
 func WithWait(wait time.Duration) CheckoutOption {
 	return func(options *checkoutOptions) { options.wait = wait }
+}
+
+// Optional says that the engine has a fallback, such as the next tier. Operators then see a denial
+// as a lack of units, and not as a caller who went without.
+func Optional() CheckoutOption {
+	return func(options *checkoutOptions) { options.isOptional = true }
 }
 
 // Checkout gets all of the units, or none. It occupies no thread while it waits.
@@ -98,7 +105,8 @@ func (c *Client) startCheckout(
 	}
 	var failure C.lh_error
 	status := C.start_checkout(c.handle, tenant, &lines[0], C.size_t(len(lines)),
-		milliseconds(options.wait), C.uintptr_t(recipient), &ticket, &failure)
+		milliseconds(options.wait), C.bool(options.isOptional), C.uintptr_t(recipient),
+		&ticket, &failure)
 	return ticket, errorOf(status, &failure)
 }
 

@@ -13,6 +13,7 @@ import "C"
 
 import (
 	"context"
+	"fmt"
 	"runtime"
 	"sync"
 	"time"
@@ -31,9 +32,10 @@ type Client struct {
 	// The licenses that are not checked in. It is nil once the client is closed.
 	licenses map[*License]struct{}
 
-	closing    sync.Once
-	closed     chan struct{}
-	closeError error
+	closing       sync.Once
+	closed        chan struct{}
+	closeDeadline time.Time
+	closeError    error
 }
 
 // ClusterCheck is the result of [Client.Check].
@@ -45,6 +47,23 @@ type ClusterCheck struct {
 	IsProvisional bool
 }
 
+// SiteCheck is what [Client.CheckSites] has found for one site.
+type SiteCheck struct {
+	Site string
+	// ANSWERS, NO_ANSWER, or NOT_CHECKED if the site's address has led to another site.
+	Reach string
+	// For people: the address that has answered, or else what is wrong.
+	Detail string
+}
+
+// State has the node in use, and totals since the client was opened.
+type State struct {
+	// Both are empty while no node that grants licenses answers.
+	Node, Site string
+	// Checkouts that have ended with and without a license, and lapses, including evictions.
+	Grants, Denials, Lapses uint64
+}
+
 // Counts says how many checkouts a client has in each state.
 type Counts struct {
 	Asking, Valid, Lapsed, Ending uint64
@@ -52,6 +71,11 @@ type Counts struct {
 
 // Version returns the version of the native library, such as "0.4.0".
 func Version() string { return C.GoString(C.lh_version()) }
+
+// OpenFolder is [Open] with the folder that the operators hand over, for an engine at this site.
+func OpenFolder(folder, site string) (*Client, error) {
+	return Open(Config{Folder: folder, Site: site})
+}
 
 // Open checks the settings. It does not wait: the client connects with its first request.
 func Open(config Config) (*Client, error) {
@@ -105,6 +129,47 @@ func (c *Client) Check(ctx context.Context) (ClusterCheck, error) {
 	return result, nil
 }
 
+// CheckSites asks whether the client reaches each site, as it must when its own site fails. It
+// fails only if no node answers.
+func (c *Client) CheckSites(ctx context.Context) ([]SiteCheck, error) {
+	var result []SiteCheck
+	err := c.runBlocking(ctx, func() error {
+		var found *C.lh_sites
+		var failure C.lh_error
+		if err := errorOf(C.lh_client_check_sites(c.handle, &found, &failure), &failure); err != nil {
+			return err
+		}
+		defer C.lh_sites_free(found)
+		for _, site := range unsafe.Slice(found.sites, found.count) {
+			result = append(result, SiteCheck{
+				Site:   C.GoString(site.name),
+				Reach:  C.GoString(site.reach),
+				Detail: C.GoString(site.detail),
+			})
+		}
+		return nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	return result, nil
+}
+
+// State returns the node in use, and the totals of grants, denials and lapses. It asks no node.
+func (c *Client) State() (State, error) {
+	defer runtime.KeepAlive(c)
+	var state C.lh_state
+	var failure C.lh_error
+	err := errorOf(C.lh_client_state(c.handle, &state, &failure), &failure)
+	return State{
+		Node:    C.GoString(&state.node[0]),
+		Site:    C.GoString(&state.site[0]),
+		Grants:  uint64(state.grants),
+		Denials: uint64(state.denials),
+		Lapses:  uint64(state.lapses),
+	}, err
+}
+
 // Counts counts the client's checkouts. It asks no node.
 func (c *Client) Counts() (Counts, error) {
 	defer runtime.KeepAlive(c)
@@ -120,7 +185,7 @@ func (c *Client) Counts() (Counts, error) {
 }
 
 // Flush reports all work now, and waits until nodes have confirmed that and all check-ins. If ctx
-// has no deadline, it waits up to 5 s.
+// has no deadline, it waits up to 5 s. Then it saves the work in [Config.StateDir].
 func (c *Client) Flush(ctx context.Context) error {
 	deadline := deadlineOf(ctx)
 	return c.runBlocking(ctx, func() error {
@@ -135,21 +200,32 @@ func (c *Client) Flush(ctx context.Context) error {
 // for the first one, and return its result.
 func (c *Client) Close() error { return c.Shutdown(context.Background()) }
 
-// Shutdown is [Client.Close] with the deadline of ctx, if it has one. If ctx is canceled, Shutdown
-// returns, and the client finishes closing in the background.
+// Shutdown is [Client.Close] with the deadline of ctx, if it has one. After that deadline, it still
+// saves the unconfirmed work. If ctx is canceled, Shutdown returns, and the client finishes closing
+// in the background.
 func (c *Client) Shutdown(ctx context.Context) error {
-	c.closing.Do(func() { go c.close(deadlineOf(ctx)) })
+	c.closing.Do(func() {
+		c.closeDeadline = deadlineOf(ctx)
+		go c.close()
+	})
 	select {
 	case <-c.closed:
-		return preferDeadlineError(ctx, c.closeError)
 	case <-ctx.Done():
-		return ctx.Err()
+		if ctx.Err() == context.Canceled || time.Until(c.closeDeadline) > 0 {
+			return ctx.Err()
+		}
+		<-c.closed
 	}
+	if err := preferDeadlineError(ctx, c.closeError); err != c.closeError {
+		// The text says whether the work is saved.
+		return fmt.Errorf("%w: %v", err, c.closeError)
+	}
+	return c.closeError
 }
 
-func (c *Client) close(deadline time.Time) {
+func (c *Client) close() {
 	var failure C.lh_error
-	status := C.lh_client_close(c.handle, milliseconds(time.Until(deadline)), &failure)
+	status := C.lh_client_close(c.handle, milliseconds(time.Until(c.closeDeadline)), &failure)
 	c.closeError = errorOf(status, &failure)
 
 	c.mutex.Lock()

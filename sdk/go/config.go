@@ -8,15 +8,20 @@ import (
 	"time"
 )
 
-// Config has the settings of a client. Only Nodes is required.
+// Config has the settings of a client. It needs Folder or Nodes.
 type Config struct {
+	// The folder that the operators hand over. It supplies Nodes and TLS, unless these are set.
+	Folder string
+	// A folder for the work that no node confirms in a flush or close. The next client with that
+	// folder sends it. Engines with the same certificate name may share one.
+	StateDir string
 	// 1 to 64 nodes, at least one of each site.
 	Nodes []Node
 	// The engine's own site. The client prefers its nodes.
 	Site string
 	// If true, the client does not ask for the cluster's other nodes, and uses only Nodes.
 	OnlyListedNodes bool
-	// If nil, the client connects in plain text, and only to loopback.
+	// If nil, and without Folder, the client connects in plain text, and only to loopback.
 	TLS *TLS
 	// The contents of 1 to 16 public key files. Unless this is nil, the client uses only nodes that
 	// prove that this vendor licenses their cluster, which needs TLS. Embed the keys in the engine,
@@ -69,7 +74,12 @@ func (c *Config) copyTo(native *C.lh_config) error {
 		address := texts.required("a node's address", node.Address)
 		C.lh_config_add_node(native, address, texts.optional("a node's site", node.Site))
 	}
-	C.lh_config_set_site(native, texts.optional("Site", c.Site))
+	site := texts.optional("Site", c.Site)
+	C.lh_config_set_site(native, site)
+	if c.Folder != "" {
+		C.lh_config_set_folder(native, texts.required("Folder", c.Folder), site)
+	}
+	C.lh_config_set_state_dir(native, texts.optional("StateDir", c.StateDir))
 	C.lh_config_set_learns_nodes(native, C.bool(!c.OnlyListedNodes))
 	for _, key := range c.VendorKeys {
 		C.lh_config_add_vendor_key(native, addressOf(key), C.size_t(len(key)))

@@ -9,7 +9,11 @@ const { addon } = require('./native');
 
 /**
  * @typedef {object} Settings
- * @property {string[] | Record<string, string>} nodes `host:port` of 1 to 64 nodes, or the site of
+ * @property {string} [folder] The one that the operators hand over. It has the nodes, `ca`,
+ *   `certificate` and `key`.
+ * @property {string} [stateDir] A folder for the work that no node confirms in a flush or close. The
+ *   next client with that folder sends it. Engines with the same certificate name may share one.
+ * @property {string[] | Record<string, string>} [nodes] `host:port` of 1 to 64 nodes, or the site of
  *   each by its address. Name at least one node of each site.
  * @property {string} [site] The engine's own site, whose nodes the client prefers.
  * @property {PathOrPem} [ca] Without it, connections are not encrypted. Give this and the next two
@@ -40,6 +44,14 @@ const { addon } = require('./native');
  * @property {string[]} features What this engine may use there. All units may be in use.
  * @property {boolean} isProvisional The node has no recent contact with a leader, so a later check
  *   may list other features.
+ */
+
+/**
+ * @typedef {object} SiteCheck
+ * @property {string} site
+ * @property {'ANSWERS' | 'NO_ANSWER' | 'NOT_CHECKED'} reach The last means that the site's address
+ *   has led to another site.
+ * @property {string} detail For people: the address that has answered, or else what is wrong.
  */
 
 const TIMEOUT_MS = 5000;
@@ -210,6 +222,17 @@ class Client {
   }
 
   /**
+   * Opens a client with the folder that the operators hand over, for an engine at `site`.
+   * @param {string} folder
+   * @param {string} site
+   * @param {Omit<Settings, 'folder' | 'site'>} [settings]
+   */
+  static open(folder, site, settings = {}) {
+    const place = { folder: text('folder', folder), site: text('site', site) };
+    return new Client({ ...object('settings', settings), ...place });
+  }
+
+  /**
    * Checks that the client reaches a cluster, and which features it may use, without taking a
    * license. Rejects with `UNAVAILABLE` and the cause after `checkoutMs`, or with `DENIED` if the
    * cluster would deny every checkout.
@@ -220,17 +243,29 @@ class Client {
   }
 
   /**
+   * Checks whether the client reaches each site, as it must when its own site fails. Rejects only if
+   * no node answers.
+   * @returns {Promise<SiteCheck[]>}
+   */
+  async checkSites() {
+    return request((id) => addon.clientCheckSites(this.#unlessClosed(), id));
+  }
+
+  /**
    * Checks out all of the units, or none.
    * @param {string | string[] | Record<string, number>} features One unit of each, or the units by
    *   feature.
-   * @param {{ waitMs?: number, signal?: AbortSignal, tenant?: string | null }} [options] If the units
-   *   are in use, the checkout waits up to `waitMs` (at most 60000) for them. `signal` cancels it:
+   * @param {{ waitMs?: number, signal?: AbortSignal, tenant?: string | null, optional?: boolean }}
+   *   [options] If the units are in use,
+   *   the checkout waits up to `waitMs` (at most 60000) for them. `signal` cancels it:
    *   the error has the code `CANCELED`, and its `cause` is an `AbortError`. `tenant` says whose
-   *   call it is. A name that the operator's policy does not declare counts as none.
+   *   call it is. A name that the operator's policy does not declare counts as none. With
+   *   `optional`, the engine has a fallback, such as the next tier. Operators then see a denial as a
+   *   lack of units, and not as a caller who went without.
    * @returns {Promise<License>}
    */
   async checkout(features, options = {}) {
-    const { waitMs = 0, signal, tenant, ...unknown } = object('options', options);
+    const { waitMs = 0, signal, tenant, optional = false, ...unknown } = object('options', options);
     refuse(unknown);
     if (signal !== undefined && !(signal instanceof AbortSignal)) {
       throw new LeaseholdError('INVALID', 'signal is not valid: expected an AbortSignal');
@@ -248,6 +283,7 @@ class Client {
         whole('waitMs', waitMs),
         id,
         text('tenant', tenant ?? ''),
+        flag('optional', optional),
       ),
     );
     const cancel = () => addon.clientCancel(handle, ticket);
@@ -274,7 +310,20 @@ class Client {
     return counts;
   }
 
-  /** Reports all work now, and waits until nodes have confirmed that and all check-ins. */
+  /**
+   * The node in use with its site, which are empty while none answers, and totals since the
+   * client was opened. `denials` are the checkouts that have ended without a license.
+   */
+  state() {
+    const state = { node: '', site: '', grants: 0, denials: 0, lapses: 0 };
+    check(addon.clientState(this.#unlessClosed(), state));
+    return state;
+  }
+
+  /**
+   * Reports all work now, and waits until nodes have confirmed that and all check-ins. After the
+   * timeout, it saves the work in `stateDir`, and rejects.
+   */
   async flush(timeoutMs = TIMEOUT_MS) {
     await request((id) =>
       addon.clientFlush(this.#unlessClosed(), whole('timeoutMs', timeoutMs), id),
@@ -318,24 +367,24 @@ class Client {
 function parseSettings(settings) {
   const { nodes, site, ca, certificate, key, serverName, buildDate, engineVersion, ...others } =
     settings;
-  const { learnsNodes = true, connectMs = 0, requestMs = 0, checkoutMs = 0, ...unknown } = others;
+  const { folder, stateDir, learnsNodes = true, ...times } = others;
+  const { connectMs = 0, requestMs = 0, checkoutMs = 0, ...unknown } = times;
   refuse(unknown);
-  if (typeof learnsNodes !== 'boolean') {
-    throw new LeaseholdError('INVALID', 'learnsNodes is not valid: expected true or false');
-  }
   return {
     nodes: entries(nodes ?? [], '').map(([address, itsSite]) => ({
       address: text('address', address),
       site: optionalText('site', itsSite),
     })),
     site: optionalText('site', site),
+    folder: optionalText('folder', folder),
+    stateDir: optionalText('stateDir', stateDir),
     tls: {
       ...parseCredentials({ ca, certificate, key }),
       serverName: optionalText('serverName', serverName),
     },
     buildDate: optionalText('buildDate', buildDate),
     engineVersion: optionalText('engineVersion', engineVersion),
-    learnsNodes,
+    learnsNodes: flag('learnsNodes', learnsNodes),
     connectMs: whole('connectMs', connectMs),
     requestMs: whole('requestMs', requestMs),
     checkoutMs: whole('checkoutMs', checkoutMs),
@@ -488,6 +537,15 @@ function text(name, value) {
  */
 function optionalText(name, value) {
   return value === undefined ? undefined : text(name, value);
+}
+
+/**
+ * @param {string} name
+ * @param {unknown} value
+ */
+function flag(name, value) {
+  if (typeof value === 'boolean') return value;
+  throw new LeaseholdError('INVALID', `${name} is not valid: expected true or false`);
 }
 
 /**

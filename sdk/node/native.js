@@ -26,10 +26,13 @@ const path = require('node:path');
  * @property {(settings: object, listener: (id: number, ...values: unknown[]) => void,
  *   logId: number) => unknown} clientOpen
  * @property {(client: unknown, id: number) => Failure | undefined} clientCheck
+ * @property {(client: unknown, id: number) => Failure | undefined} clientCheckSites
  * @property {(client: unknown, lines: { feature: string, units: number }[], waitMs: number,
- *   id: number, tenant: string) => number | Failure} clientCheckout Returns the ticket.
+ *   id: number, tenant: string, optional: boolean) => number | Failure} clientCheckout Returns the
+ *   ticket.
  * @property {(client: unknown, ticket: number) => void} clientCancel
  * @property {(client: unknown, counts: object) => Failure | undefined} clientCounts Fills `counts`.
+ * @property {(client: unknown, state: object) => Failure | undefined} clientState Fills `state`.
  * @property {(client: unknown, timeoutMs: number, id: number) => Failure | undefined} clientFlush
  * @property {(client: unknown, timeoutMs: number) => Failure | undefined} clientClose Blocks, and
  *   passes all outstanding results to the listener.

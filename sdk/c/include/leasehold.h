@@ -123,6 +123,30 @@ typedef struct lh_check {
     bool is_provisional;
 } lh_check;
 
+/* Whether this engine reaches one site. */
+typedef struct lh_site {
+    const char *name;
+    /* "ANSWERS", "NO_ANSWER", or "NOT_CHECKED" if its address has led to another site. */
+    const char *reach;
+    const char *detail; /* For people: the address that has answered, or else what is wrong. */
+} lh_site;
+
+/* The result of lh_client_check_sites. Only the library allocates it. */
+typedef struct lh_sites {
+    const lh_site *sites; /* In the order of their names. */
+    size_t count;
+} lh_sites;
+
+/* The node in use, and totals since the client was opened. */
+typedef struct lh_state {
+    uint64_t grants;
+    uint64_t denials; /* Checkouts that have ended without a license, also for lack of an answer. */
+    uint64_t lapses;  /* How often a license has lapsed, or was evicted. */
+    uint64_t reserved[5];
+    char node[264]; /* "host:port". Empty while no node that grants licenses answers. */
+    char site[72];  /* That node's site. Empty if it is not known. */
+} lh_state;
+
 typedef enum lh_level { LH_ERROR = 1, LH_WARNING = 2, LH_INFO = 3 } lh_level;
 
 /* Exactly one of `license` and `error` is NULL. The license is yours: free it. */
@@ -145,6 +169,12 @@ const char *lh_rule_name(lh_rule rule);
 
 lh_config *lh_config_new(void);
 void lh_config_free(lh_config *config);
+/* Takes the nodes and the TLS files from the folder that the operators hand over, unless other
+ * functions give these. `site` is the engine's own. */
+void lh_config_set_folder(lh_config *config, const char *folder, const char *site);
+/* A folder for the work that no node confirms in a flush or close. The next client with that folder
+ * sends it. Engines with the same certificate name may share one. */
+void lh_config_set_state_dir(lh_config *config, const char *folder);
 /* `address` is "host:port", and `site` may be NULL. Add 1 to 64 nodes, at least one of each site.
  */
 void lh_config_add_node(lh_config *config, const char *address, const char *site);
@@ -191,7 +221,12 @@ lh_status lh_client_open(const lh_config *config, lh_client **client, lh_error *
 lh_status lh_client_check(lh_client *client, lh_check **check, lh_error *error);
 /* Frees the result and its texts, before or after the client. `check` may be NULL. */
 void lh_check_free(lh_check *check);
-/* Reports all work now, and waits until nodes have confirmed that and all check-ins. */
+/* Checks whether the client reaches each site, as it must when its own site fails. Blocks for at
+ * most twice `request_ms`. Fails only if no node answers, and then leaves NULL in `*sites`. */
+lh_status lh_client_check_sites(lh_client *client, lh_sites **sites, lh_error *error);
+void lh_sites_free(lh_sites *sites);
+/* Reports all work now, and waits until nodes have confirmed that and all check-ins. After the
+ * timeout, it saves the work in the state_dir, and the error says whether that was possible. */
 lh_status lh_client_flush(lh_client *client, uint32_t timeout_ms, lh_error *error);
 /* Checks all licenses in, waits as lh_client_flush does, and runs the last callbacks. Checkouts
  * without an answer get LH_CLOSED. The client is closed even if this fails. Call it before the
@@ -201,6 +236,7 @@ lh_status lh_client_close(lh_client *client, uint32_t timeout_ms, lh_error *erro
  * client's licenses must still be freed. */
 void lh_client_free(lh_client *client);
 lh_status lh_client_counts(lh_client *client, lh_counts *counts, lh_error *error);
+lh_status lh_client_state(lh_client *client, lh_state *state, lh_error *error);
 
 /* For lh_config_use_event_loop: a file descriptor that is readable while callbacks are due, and
  * after lh_client_close. Don't read or close it. -1 if the client is NULL or the parent's. A forked
@@ -227,6 +263,14 @@ lh_status lh_checkout_for(lh_client *client, const char *tenant, const lh_line *
 lh_status lh_checkout_start_for(lh_client *client, const char *tenant, const lh_line *lines,
                                 size_t count, uint32_t wait_ms, lh_on_answer on_answer, void *user,
                                 uint64_t *ticket, lh_error *error);
+/* The same two if the engine has a fallback, such as the next tier or another voice. Operators then
+ * see a denial as a lack of units, and not as a caller who went without. */
+lh_status lh_checkout_optional(lh_client *client, const char *tenant, const lh_line *lines,
+                               size_t count, uint32_t wait_ms, lh_license **license,
+                               lh_error *error);
+lh_status lh_checkout_start_optional(lh_client *client, const char *tenant, const lh_line *lines,
+                                     size_t count, uint32_t wait_ms, lh_on_answer on_answer,
+                                     void *user, uint64_t *ticket, lh_error *error);
 /* `on_answer` gets LH_CANCELED, unless the checkout has its answer already. */
 void lh_checkout_cancel(lh_client *client, uint64_t ticket);
 

@@ -66,6 +66,14 @@ inline const char *or_null(std::string_view bytes) noexcept {
 // If a setting is wrong, the constructor of Client throws and names it.
 class Config {
   public:
+    // The folder that the operators hand over, and the engine's own site.
+    Config &folder(const std::string &path, const std::string &own_site) {
+        return set(lh_config_set_folder, path.c_str(), own_site.c_str());
+    }
+    // Where to save the work that no node confirms, for the next client to send.
+    Config &state_dir(const std::string &path) {
+        return set(lh_config_set_state_dir, path.c_str());
+    }
     Config &node(const std::string &address, const std::string &node_site = {}) {
         return set(lh_config_add_node, address.c_str(), detail::or_null(node_site));
     }
@@ -169,6 +177,13 @@ struct ClusterCheck {
     }
 };
 
+// A copy of an `lh_site`.
+struct SiteCheck {
+    std::string name;
+    std::string reach;
+    std::string detail;
+};
+
 // The destructor closes the client, and waits up to 5 s until the nodes have all work.
 class Client {
   public:
@@ -176,6 +191,10 @@ class Client {
         lh_client *client = nullptr;
         detail::call(lh_client_open, config.get(), &client);
         handle_.reset(client);
+    }
+    // With the folder that the operators hand over, for an engine at `site`.
+    static Client open(const std::string &folder, const std::string &site) {
+        return Client(Config().folder(folder, site));
     }
 
     // Checks that the client reaches a cluster, without taking a license.
@@ -188,6 +207,17 @@ class Client {
         return {result->address,     result->cluster_id,         result->site,
                 std::move(features), result->is_vendor_verified, result->is_provisional};
     }
+    // Checks whether the client reaches each site.
+    std::vector<SiteCheck> check_sites() {
+        lh_sites *result = nullptr;
+        detail::call(lh_client_check_sites, get(), &result);
+        const detail::Owner<lh_sites, lh_sites_free> owner(result);
+        std::vector<SiteCheck> sites;
+        std::for_each(result->sites, result->sites + result->count, [&](const lh_site &it) {
+            sites.push_back({it.name, it.reach, it.detail});
+        });
+        return sites;
+    }
     // Checks out all lines or none, such as `{{"asr.tier1", 1}}`. Waits up to `wait` for units.
     [[nodiscard]] License checkout(const std::vector<lh_line> &lines, Milliseconds wait = {}) {
         return checkout_for({}, lines, wait);
@@ -199,6 +229,20 @@ class Client {
         detail::call(lh_checkout_for, get(), tenant.c_str(), lines.data(), lines.size(),
                      detail::to_ms(wait), &license);
         return License(license);
+    }
+    // The same if the engine has a fallback, such as the next tier.
+    [[nodiscard]] License checkout_optional(const std::vector<lh_line> &lines,
+                                            Milliseconds wait = {},
+                                            const std::string &tenant = {}) {
+        lh_license *license = nullptr;
+        detail::call(lh_checkout_optional, get(), tenant.c_str(), lines.data(), lines.size(),
+                     detail::to_ms(wait), &license);
+        return License(license);
+    }
+    lh_state state() const {
+        lh_state result{};
+        detail::call(lh_client_state, get(), &result);
+        return result;
     }
     lh_counts counts() const {
         lh_counts result{};

@@ -1,9 +1,10 @@
-//! `lh_check` of `include/leasehold.h`: the result of the start check, as a C struct that owns its
-//! texts.
+//! `lh_check`, `lh_sites` and `lh_state` of `include/leasehold.h`, as C structs that own their texts.
 
 use std::ffi::{CString, c_char};
 
-use leasehold_embedded::ClusterCheck;
+use leasehold_embedded::{ClientState, ClusterCheck, SiteCheck};
+
+use crate::error::to_c_buffer;
 
 /// Begins with the fields of `lh_check`, which point into the last two fields.
 #[repr(C)]
@@ -46,6 +47,57 @@ impl From<ClusterCheck> for CCheck {
             is_provisional: check.is_provisional,
             texts,
             feature_pointers,
+        }
+    }
+}
+
+/// Begins with the fields of `lh_sites`, which point into the last two fields.
+#[repr(C)]
+pub(crate) struct CSites {
+    sites: *const [*const c_char; 3],
+    count: usize,
+    /// Each is an `lh_site`.
+    pointers: Vec<[*const c_char; 3]>,
+    texts: Vec<[CString; 3]>,
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn lh_sites_free(sites: Option<Box<CSites>>) {
+    drop(sites);
+}
+
+impl From<Vec<SiteCheck>> for CSites {
+    fn from(checks: Vec<SiteCheck>) -> Self {
+        let texts = Vec::from_iter(checks.iter().map(|check| {
+            [&check.site, check.reach.name(), &check.detail]
+                .map(|text| CString::new(text).unwrap_or_default())
+        }));
+        let pointers =
+            Vec::from_iter(texts.iter().map(|site| site.each_ref().map(|it| it.as_ptr())));
+        Self { sites: pointers.as_ptr(), count: pointers.len(), pointers, texts }
+    }
+}
+
+/// `lh_state`.
+#[repr(C)]
+pub(crate) struct CState {
+    grants: u64,
+    denials: u64,
+    lapses: u64,
+    reserved: [u64; 5],
+    node: [u8; 264],
+    site: [u8; 72],
+}
+
+impl From<ClientState> for CState {
+    fn from(ClientState { node, site, grants, denials, lapses, .. }: ClientState) -> Self {
+        Self {
+            grants,
+            denials,
+            lapses,
+            reserved: [0; 5],
+            node: to_c_buffer(&node),
+            site: to_c_buffer(&site),
         }
     }
 }

@@ -14,10 +14,12 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::{self, JoinHandle, ThreadId};
 use std::time::Duration;
 
-use leasehold_embedded::{ClientStatus, EmbeddedClient, SdkError, locked, spawn_without_signals};
+use leasehold_embedded::{
+    CheckoutRequest, ClientStatus, EmbeddedClient, SdkError, locked, spawn_without_signals,
+};
 
 use crate::callbacks::{Callback, Callbacks, OnAnswer, UserData};
-use crate::check::CCheck;
+use crate::check::{CCheck, CSites, CState};
 use crate::config::Config;
 use crate::error::{Error, Out, Status, ffi_call};
 use crate::license::CLicense;
@@ -86,6 +88,33 @@ extern "C" fn lh_client_check(
         let state = client_state(client)?;
         state.start()?;
         *check = Some(Box::new(state.client.check()?.wait()?.into()));
+        Ok(())
+    })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn lh_client_check_sites(
+    client: Option<&CClient>,
+    sites: Out<'_, Option<Box<CSites>>>,
+    error: Out<'_, Error>,
+) -> Status {
+    ffi_call(error, || {
+        let sites = non_null("sites", sites)?.write(None);
+        let state = client_state(client)?;
+        state.start()?;
+        *sites = Some(Box::new(state.client.check_sites()?.wait()?.into()));
+        Ok(())
+    })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn lh_client_state(
+    client: Option<&CClient>,
+    state: Out<'_, CState>,
+    error: Out<'_, Error>,
+) -> Status {
+    ffi_call(error, || {
+        non_null("state", state)?.write(client_state(client)?.client.state()?.into());
         Ok(())
     })
 }
@@ -168,99 +197,115 @@ unsafe extern "C" fn lh_client_dispatch(
     })
 }
 
-#[unsafe(no_mangle)]
-unsafe extern "C" fn lh_checkout(
-    client: Option<&CClient>,
-    lines: *const Line,
-    count: usize,
-    wait_ms: u32,
-    license: Out<'_, Option<Box<CLicense>>>,
-    error: Out<'_, Error>,
-) -> Status {
-    // SAFETY: the header has the same requirements for both functions.
-    unsafe { lh_checkout_for(client, std::ptr::null(), lines, count, wait_ms, license, error) }
+/// Defines a function that blocks and one that starts a checkout. They take a tenant if its parameter is named.
+macro_rules! checkout_functions {
+    ($blocking:ident, $starting:ident, is_optional: $is_optional:literal $(, $tenant:ident)?) => {
+        #[unsafe(no_mangle)]
+        unsafe extern "C" fn $blocking(
+            client: Option<&CClient>,
+            $($tenant: *const c_char,)?
+            lines: *const Line,
+            count: usize,
+            wait_ms: u32,
+            license: Out<'_, Option<Box<CLicense>>>,
+            error: Out<'_, Error>,
+        ) -> Status {
+            let tenant = [$($tenant,)? std::ptr::null()][0];
+            let request = RawRequest { tenant, lines, count, wait_ms, is_optional: $is_optional };
+            // SAFETY: the header requires what `RawRequest` does.
+            ffi_call(error, || unsafe { request.check_out(client, license) })
+        }
+
+        #[unsafe(no_mangle)]
+        unsafe extern "C" fn $starting(
+            client: Option<&CClient>,
+            $($tenant: *const c_char,)?
+            lines: *const Line,
+            count: usize,
+            wait_ms: u32,
+            on_answer: Option<OnAnswer>,
+            user: UserData,
+            ticket: *mut u64,
+            error: Out<'_, Error>,
+        ) -> Status {
+            let tenant = [$($tenant,)? std::ptr::null()][0];
+            let request = RawRequest { tenant, lines, count, wait_ms, is_optional: $is_optional };
+            // SAFETY: the header requires what `RawRequest` does, and that `ticket` is NULL or can be written.
+            ffi_call(error, || unsafe { request.start(client, on_answer, user, ticket) })
+        }
+    };
 }
 
-#[unsafe(no_mangle)]
-unsafe extern "C" fn lh_checkout_for(
-    client: Option<&CClient>,
+checkout_functions!(lh_checkout, lh_checkout_start, is_optional: false);
+checkout_functions!(lh_checkout_for, lh_checkout_start_for, is_optional: false, tenant);
+checkout_functions!(lh_checkout_optional, lh_checkout_start_optional, is_optional: true, tenant);
+
+/// The arguments of a checkout. Its methods require that `tenant` is NULL or a zero-terminated string, and that
+/// `lines` is NULL or has `count` elements.
+struct RawRequest {
     tenant: *const c_char,
     lines: *const Line,
     count: usize,
     wait_ms: u32,
-    license: Out<'_, Option<Box<CLicense>>>,
-    error: Out<'_, Error>,
-) -> Status {
-    ffi_call(error, || {
+    is_optional: bool,
+}
+
+impl RawRequest {
+    unsafe fn check_out(
+        &self,
+        client: Option<&CClient>,
+        license: Out<'_, Option<Box<CLicense>>>,
+    ) -> Result<(), SdkError> {
         let license = non_null("license", license)?.write(None);
         let state = client_state(client)?;
-        // SAFETY: the header requires that `lines` has `count` elements.
-        let lines = unsafe { read_lines(lines, count) }?;
-        // SAFETY: the header requires NULL or a zero-terminated string.
-        let tenant = unsafe { c_str(tenant) }.unwrap_or_default().to_string_lossy();
-        state.start()?;
-        let granted = state.client.checkout(&tenant, &lines, wait_ms.into())?.wait()?;
-        *license = Some(CLicense::new(granted, &state.callbacks));
+        // SAFETY: the caller guarantees it.
+        let pending = unsafe { self.submit(state, |request| state.client.checkout(request)) }?;
+        *license = Some(CLicense::new(pending.wait()?, &state.callbacks));
         Ok(())
-    })
-}
-
-#[unsafe(no_mangle)]
-unsafe extern "C" fn lh_checkout_start(
-    client: Option<&CClient>,
-    lines: *const Line,
-    count: usize,
-    wait_ms: u32,
-    on_answer: Option<OnAnswer>,
-    user: UserData,
-    ticket: *mut u64,
-    error: Out<'_, Error>,
-) -> Status {
-    // SAFETY: the header has the same requirements for both functions.
-    unsafe {
-        lh_checkout_start_for(
-            client,
-            std::ptr::null(),
-            lines,
-            count,
-            wait_ms,
-            on_answer,
-            user,
-            ticket,
-            error,
-        )
     }
-}
 
-#[unsafe(no_mangle)]
-unsafe extern "C" fn lh_checkout_start_for(
-    client: Option<&CClient>,
-    tenant: *const c_char,
-    lines: *const Line,
-    count: usize,
-    wait_ms: u32,
-    on_answer: Option<OnAnswer>,
-    user: UserData,
-    ticket: *mut u64,
-    error: Out<'_, Error>,
-) -> Status {
-    ffi_call(error, || {
+    unsafe fn start(
+        &self,
+        client: Option<&CClient>,
+        on_answer: Option<OnAnswer>,
+        user: UserData,
+        ticket: *mut u64,
+    ) -> Result<(), SdkError> {
         let state = client_state(client)?;
-        // SAFETY: the header requires that `lines` has `count` elements.
-        let lines = unsafe { read_lines(lines, count) }?;
-        // SAFETY: the header requires NULL or a zero-terminated string.
-        let tenant = unsafe { c_str(tenant) }.unwrap_or_default().to_string_lossy();
         let callback = Callback { function: non_null("on_answer", on_answer)?, user };
+        let start = |request: CheckoutRequest<'_>| {
+            state.callbacks.register_checkout(callback, || {
+                let new_ticket = state.client.start_checkout(request)?;
+                if !ticket.is_null() {
+                    // SAFETY: the callback, which may free this memory, has not run yet.
+                    unsafe { ticket.write(new_ticket) };
+                }
+                Ok(new_ticket)
+            })
+        };
+        // SAFETY: the caller guarantees it.
+        unsafe { self.submit(state, start) }
+    }
+
+    /// Reads the arguments, starts the client, and passes the request to `send`.
+    unsafe fn submit<T>(
+        &self,
+        state: &CClient,
+        send: impl FnOnce(CheckoutRequest<'_>) -> Result<T, SdkError>,
+    ) -> Result<T, SdkError> {
+        // SAFETY: the caller guarantees it.
+        let (features, tenant) =
+            unsafe { (read_lines(self.lines, self.count)?, c_str(self.tenant)) };
+        let tenant = tenant.unwrap_or_default().to_string_lossy();
         state.start()?;
-        state.callbacks.register_checkout(callback, || {
-            let new_ticket = state.client.start_checkout(&tenant, &lines, wait_ms.into())?;
-            if !ticket.is_null() {
-                // SAFETY: the callback, which may free this memory, has not run yet.
-                unsafe { ticket.write(new_ticket) };
-            }
-            Ok(new_ticket)
+        let Self { wait_ms, is_optional, .. } = *self;
+        send(CheckoutRequest {
+            features: &features,
+            tenant: &tenant,
+            wait_ms: wait_ms.into(),
+            is_optional,
         })
-    })
+    }
 }
 
 #[unsafe(no_mangle)]

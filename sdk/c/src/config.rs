@@ -33,6 +33,29 @@ extern "C" fn lh_config_free(config: Option<Box<Config>>) {
 }
 
 #[unsafe(no_mangle)]
+unsafe extern "C" fn lh_config_set_folder(
+    config: Option<&mut Config>,
+    folder: *const c_char,
+    site: *const c_char,
+) {
+    // SAFETY: the header requires NULL or a zero-terminated string.
+    let [folder, site] = unsafe { [c_str(folder), c_str(site)] };
+    apply_setter(config, |Config { settings, .. }| {
+        settings.folder = Some(path(non_null("folder", folder)?));
+        settings.site = optional_string("site", site)?.unwrap_or_default();
+        Ok(())
+    });
+}
+
+#[unsafe(no_mangle)]
+unsafe extern "C" fn lh_config_set_state_dir(config: Option<&mut Config>, folder: *const c_char) {
+    if let Some(config) = config {
+        // SAFETY: the header requires NULL or a zero-terminated string.
+        config.settings.state_dir = unsafe { c_str(folder) }.map(path);
+    }
+}
+
+#[unsafe(no_mangle)]
 unsafe extern "C" fn lh_config_add_node(
     config: Option<&mut Config>,
     address: *const c_char,
@@ -69,7 +92,6 @@ unsafe extern "C" fn lh_config_set_tls(
     // SAFETY: the header requires NULL or a zero-terminated string.
     let [ca, certificate, key, name] =
         [ca, certificate, key, server_name].map(|pointer| unsafe { c_str(pointer) });
-    let path = |text: &CStr| PathBuf::from(OsStr::from_bytes(text.to_bytes()));
     apply_setter(config, |Config { settings, .. }| {
         settings.ca = Some(path(non_null("ca", ca)?));
         settings.certificate = certificate.map(path);
@@ -186,6 +208,10 @@ extern "C" fn lh_config_use_event_loop(config: Option<&mut Config>) {
     if let Some(config) = config {
         config.uses_event_loop = true;
     }
+}
+
+fn path(text: &CStr) -> PathBuf {
+    OsStr::from_bytes(text.to_bytes()).into()
 }
 
 /// Applies a setter, unless `config` is NULL. Stores its error if that is the first one.

@@ -147,7 +147,7 @@ impl From<&SdkError> for Error {
 
 /// Copies `text` into a zero-terminated buffer, truncated at a character boundary if it is too
 /// long.
-fn to_c_buffer<const N: usize>(text: &str) -> [u8; N] {
+pub(crate) fn to_c_buffer<const N: usize>(text: &str) -> [u8; N] {
     let mut bytes = [0; N];
     let length = text.floor_char_boundary(N - 1);
     bytes[..length].copy_from_slice(&text.as_bytes()[..length]);

@@ -29,6 +29,8 @@
     X(config_set_log) X(config_use_event_loop) X(client_check) X(check_free) \
     X(client_open) X(client_flush) X(client_close) X(client_free) X(client_counts) \
     X(client_dispatch) X(checkout_for) X(checkout_start_for) X(checkout_cancel) \
+    X(config_set_folder) X(config_set_state_dir) X(client_check_sites) X(sites_free) \
+    X(client_state) X(checkout_optional) X(checkout_start_optional) \
     X(license_is_valid) X(license_left_ms) X(license_watch) X(license_report) \
     X(license_checkin) X(license_checkin_wait) X(license_eviction) X(license_free)
 #define DECLARE(name) __typeof__(lh_##name) *name;
@@ -144,6 +146,20 @@ static jbyteArray bytes_of(JNIEnv *env, const char *text) {
     return bytes;
 }
 
+/* NULL if Java has no memory for it. Then an exception is pending. */
+static jobjectArray all_bytes_of(JNIEnv *env, const char *const *texts, size_t count) {
+    jclass bytes_class = (*env)->ExceptionCheck(env) ? NULL : (*env)->FindClass(env, "[B");
+    if (bytes_class == NULL) return NULL;
+    jobjectArray all = (*env)->NewObjectArray(env, (jsize)count, bytes_class, NULL);
+    for (jsize at = 0; at < (jsize)count; at++) {
+        jbyteArray bytes = bytes_of(env, texts[at]);
+        if (bytes == NULL) return NULL;
+        (*env)->SetObjectArrayElement(env, all, at, bytes);
+        (*env)->DeleteLocalRef(env, bytes);
+    }
+    return all;
+}
+
 /* Empty for no rule. */
 static jbyteArray rule_of(JNIEnv *env, lh_rule rule) {
     return bytes_of(env, rule == LH_RULE_NONE ? "" : lh.rule_name(rule));
@@ -168,17 +184,8 @@ static jobject cluster_check_of(JNIEnv *env, const lh_check *check) {
     jbyteArray address = bytes_of(env, check->address);
     jbyteArray cluster_id = bytes_of(env, check->cluster_id);
     jbyteArray site = bytes_of(env, check->site);
-    if ((*env)->ExceptionCheck(env)) return NULL;
-    jsize count = (jsize)check->feature_count;
-    jclass bytes_class = (*env)->GetObjectClass(env, address);
-    jobjectArray features = (*env)->NewObjectArray(env, count, bytes_class, NULL);
-    for (jsize at = 0; at < count; at++) {
-        jbyteArray feature = bytes_of(env, check->features[at]);
-        if ((*env)->ExceptionCheck(env)) return NULL;
-        (*env)->SetObjectArrayElement(env, features, at, feature);
-        (*env)->DeleteLocalRef(env, feature);
-    }
-    if ((*env)->ExceptionCheck(env)) return NULL;
+    jobjectArray features = all_bytes_of(env, check->features, check->feature_count);
+    if (features == NULL) return NULL;
     return (*env)->CallStaticObjectMethod(env, native_class, checked_method, address, cluster_id,
                                           site, (jboolean)check->is_vendor_verified, features,
                                           (jboolean)check->is_provisional);
@@ -301,7 +308,7 @@ NATIVE(jlong, open)
 (JNIEnv *env, jclass class, jobjectArray nodes, jobjectArray texts, jobjectArray pems,
  jobjectArray vendor_keys, jboolean learns_nodes, jint connect_ms, jint request_ms,
  jint checkout_ms) {
-    enum { SITE, CA, CERTIFICATE, KEY, SERVER_NAME, BUILD_DATE, ENGINE_VERSION, TEXTS };
+    enum { SITE, CA, CERTIFICATE, KEY, SERVER_NAME, BUILD_DATE, VERSION, FOLDER, STATE_DIR, TEXTS };
     lh_config *config = lh.config_new();
     for (jsize at = 0; at + 1 < (*env)->GetArrayLength(env, nodes); at += 2) {
         char *address = copy_at(env, nodes, at), *site = copy_at(env, nodes, at + 1);
@@ -312,6 +319,8 @@ NATIVE(jlong, open)
     char *text[TEXTS];
     for (jsize at = 0; at < TEXTS; at++) text[at] = copy_at(env, texts, at);
     lh.config_set_site(config, text[SITE]);
+    if (text[FOLDER]) lh.config_set_folder(config, text[FOLDER], text[SITE]);
+    lh.config_set_state_dir(config, text[STATE_DIR]);
     if (pems != NULL) {
         set_tls_pem(env, config, pems, text[SERVER_NAME]);
     } else if (text[CA] || text[CERTIFICATE] || text[KEY] || text[SERVER_NAME]) {
@@ -319,7 +328,7 @@ NATIVE(jlong, open)
     }
     add_vendor_keys(env, config, vendor_keys);
     lh.config_set_build_date(config, text[BUILD_DATE]);
-    lh.config_set_engine_version(config, text[ENGINE_VERSION]);
+    lh.config_set_engine_version(config, text[VERSION]);
     for (jsize at = 0; at < TEXTS; at++) free(text[at]);
     lh.config_set_learns_nodes(config, learns_nodes);
     lh.config_set_deadlines(config, (uint32_t)connect_ms, (uint32_t)request_ms,
@@ -342,10 +351,39 @@ NATIVE(jobject, check)(WITH_HANDLE) {
     return result;
 }
 
+/* Returns the three texts of each site. */
+NATIVE(jobjectArray, checkSites)(WITH_HANDLE) {
+    lh_sites *found;
+    lh_error error;
+    throw_if(env, lh.client_check_sites(HANDLE(client), &found, &error), &error);
+    if (found == NULL) return NULL;
+    const char *texts[3 * found->count];
+    for (size_t at = 0; at < found->count; at++) {
+        texts[3 * at] = found->sites[at].name;
+        texts[3 * at + 1] = found->sites[at].reach;
+        texts[3 * at + 2] = found->sites[at].detail;
+    }
+    jobjectArray result = all_bytes_of(env, texts, 3 * found->count);
+    lh.sites_free(found);
+    return result;
+}
+
+/* Returns the node and its site. */
+NATIVE(jobjectArray, state)(WITH_HANDLE, jlongArray out) {
+    lh_state state = {0};
+    lh_error error;
+    lh_status status = lh.client_state(HANDLE(client), &state, &error);
+    uint64_t totals[] = {state.grants, state.denials, state.lapses};
+    (*env)->SetLongArrayRegion(env, out, 0, 3, (const jlong *)totals);
+    throw_if(env, status, &error);
+    const char *texts[] = {state.node, state.site};
+    return all_bytes_of(env, texts, 2);
+}
+
 /* With `callback` 0, this waits and returns a license. Otherwise it returns a ticket. */
 NATIVE(jlong, checkout)
 (WITH_HANDLE, jbyteArray tenant_name, jobjectArray features, jlongArray units, jint wait_ms,
- jlong callback) {
+ jboolean is_optional, jlong callback) {
     jsize count = (*env)->GetArrayLength(env, features);
     lh_line *lines = calloc((size_t)count + 1, sizeof *lines);
     if (lines == NULL) abort();
@@ -358,12 +396,14 @@ NATIVE(jlong, checkout)
     uint64_t ticket = 0;
     lh_error error;
     lh_client *client = HANDLE(client);
+    __typeof__(lh.checkout_for) wait = is_optional ? lh.checkout_optional : lh.checkout_for;
+    __typeof__(lh.checkout_start_for) start =
+        is_optional ? lh.checkout_start_optional : lh.checkout_start_for;
     lh_status status =
         callback == 0
-            ? lh.checkout_for(client, tenant, lines, (size_t)count, (uint32_t)wait_ms, &license,
-                              &error)
-            : lh.checkout_start_for(client, tenant, lines, (size_t)count, (uint32_t)wait_ms,
-                                    on_answer, (void *)(intptr_t)callback, &ticket, &error);
+            ? wait(client, tenant, lines, (size_t)count, (uint32_t)wait_ms, &license, &error)
+            : start(client, tenant, lines, (size_t)count, (uint32_t)wait_ms, on_answer,
+                    (void *)(intptr_t)callback, &ticket, &error);
     for (jsize at = 0; at < count; at++) free((char *)lines[at].feature);
     free(lines);
     free(tenant);

@@ -42,7 +42,7 @@ typedef struct license {
     LIST_ENTRY(license) link;
 } license;
 
-typedef enum job_kind { JOB_FLUSH, JOB_CHECK, JOB_CHECKIN } job_kind;
+typedef enum job_kind { JOB_FLUSH, JOB_CHECK, JOB_CHECK_SITES, JOB_CHECKIN } job_kind;
 
 /* A blocking call, on a thread of its own. In Node's pool, four of them would stall the program's
  * file access while no node answers, and a process or worker could not end before they return. */
@@ -51,8 +51,9 @@ typedef struct job {
     job_kind kind;
     /* The license that JOB_CHECKIN checks in and frees. */
     lh_license *license;
-    /* The result of JOB_CHECK. */
+    /* The results of JOB_CHECK and JOB_CHECK_SITES. */
     lh_check *check;
+    lh_sites *sites;
     uint32_t timeout_ms;
     void *id;
     pthread_t thread;
@@ -145,9 +146,25 @@ static void on_log(void *id, lh_level level, const char *text) {
     if (self) emit(self, id, new_number(self->env, level), new_string(self->env, text));
 }
 
+static napi_value new_sites(napi_env env, const lh_sites *found) {
+    napi_value sites = NULL;
+    napi_create_array(env, &sites);
+    for (uint32_t index = 0; index < found->count; index++) {
+        const lh_site *site = &found->sites[index];
+        napi_value it = NULL;
+        napi_create_object(env, &it);
+        napi_set_named_property(env, it, "site", new_string(env, site->name));
+        napi_set_named_property(env, it, "reach", new_string(env, site->reach));
+        napi_set_named_property(env, it, "detail", new_string(env, site->detail));
+        napi_set_element(env, sites, index, it);
+    }
+    return sites;
+}
+
 /* A failure, the result of a check, or NULL. */
 static napi_value new_job_result(napi_env env, const job *done) {
     if (done->status != LH_OK) return new_failure(env, &done->error);
+    if (done->sites) return new_sites(env, done->sites);
     const lh_check *check = done->check;
     if (!check) return NULL;
     napi_value it = NULL, features = NULL;
@@ -175,6 +192,7 @@ static void finish_jobs(client *self, bool waits_for_all) {
         remove_pending(self);
         if (dispatching) emit(self, it->id, new_job_result(self->env, it), NULL);
         lh_check_free(it->check);
+        lh_sites_free(it->sites);
         free(it);
     }
 }
@@ -213,6 +231,7 @@ static void *run_job(void *argument) {
     switch (it->kind) {
     case JOB_FLUSH: it->status = lh_client_flush(handle, it->timeout_ms, &it->error); break;
     case JOB_CHECK: it->status = lh_client_check(handle, &it->check, &it->error); break;
+    case JOB_CHECK_SITES: it->status = lh_client_check_sites(handle, &it->sites, &it->error); break;
     case JOB_CHECKIN:
         it->status = lh_license_checkin_wait(it->license, it->timeout_ms, &it->error);
         break;
@@ -392,9 +411,15 @@ static napi_value client_check(napi_env env, napi_callback_info info) {
     return start_job(get_handle(env, args[0]), JOB_CHECK, NULL, 0, get_id(env, args[1]));
 }
 
+static napi_value client_check_sites(napi_env env, napi_callback_info info) {
+    napi_value args[2];
+    get_arguments(env, info, 2, args);
+    return start_job(get_handle(env, args[0]), JOB_CHECK_SITES, NULL, 0, get_id(env, args[1]));
+}
+
 static napi_value client_checkout(napi_env env, napi_callback_info info) {
-    napi_value args[5];
-    get_arguments(env, info, 5, args);
+    napi_value args[6];
+    get_arguments(env, info, 6, args);
     client *self = get_handle(env, args[0]);
     uint32_t count = get_length(env, args[1]);
     lh_line *lines = allocate(count, sizeof *lines);
@@ -406,9 +431,11 @@ static napi_value client_checkout(napi_env env, napi_callback_info info) {
     char *tenant = get_string(env, args[4]);
     uint64_t ticket;
     lh_error error;
-    lh_status status =
-        lh_checkout_start_for(self->handle, tenant, lines, count, get_integer(env, args[2]),
-                              on_answer, get_id(env, args[3]), &ticket, &error);
+    bool is_optional = false;
+    napi_get_value_bool(env, args[5], &is_optional);
+    lh_status status = (is_optional ? lh_checkout_start_optional : lh_checkout_start_for)(
+        self->handle, tenant, lines, count, get_integer(env, args[2]), on_answer,
+        get_id(env, args[3]), &ticket, &error);
     for (uint32_t index = 0; index < count; index++) free((char *)lines[index].feature);
     free(lines);
     free(tenant);
@@ -436,6 +463,21 @@ static napi_value client_counts(napi_env env, napi_callback_info info) {
     napi_set_named_property(env, args[1], "valid", new_number(env, counts.valid));
     napi_set_named_property(env, args[1], "lapsed", new_number(env, counts.lapsed));
     napi_set_named_property(env, args[1], "ending", new_number(env, counts.ending));
+    return NULL;
+}
+
+static napi_value client_state(napi_env env, napi_callback_info info) {
+    napi_value args[2];
+    get_arguments(env, info, 2, args);
+    client *self = get_handle(env, args[0]);
+    lh_state state;
+    lh_error error;
+    if (lh_client_state(self->handle, &state, &error) != LH_OK) return new_failure(env, &error);
+    napi_set_named_property(env, args[1], "node", new_string(env, state.node));
+    napi_set_named_property(env, args[1], "site", new_string(env, state.site));
+    napi_set_named_property(env, args[1], "grants", new_number(env, state.grants));
+    napi_set_named_property(env, args[1], "denials", new_number(env, state.denials));
+    napi_set_named_property(env, args[1], "lapses", new_number(env, state.lapses));
     return NULL;
 }
 
@@ -474,9 +516,11 @@ NAPI_MODULE_INIT() {
     const napi_property_descriptor functions[] = {
         {"clientOpen", .method = client_open},
         {"clientCheck", .method = client_check},
+        {"clientCheckSites", .method = client_check_sites},
         {"clientCheckout", .method = client_checkout},
         {"clientCancel", .method = client_cancel},
         {"clientCounts", .method = client_counts},
+        {"clientState", .method = client_state},
         {"clientFlush", .method = client_flush},
         {"clientClose", .method = client_close},
         {"clientFree", .method = client_free},

@@ -66,8 +66,14 @@ lh_config *new_config(napi_env env, napi_value settings) {
     configure_vendor_keys(env, config, get_field(env, settings, "vendorKeys"));
 
     char *site = get_string(env, get_field(env, settings, "site"));
+    char *folder = get_string(env, get_field(env, settings, "folder"));
     lh_config_set_site(config, site);
+    if (folder) lh_config_set_folder(config, folder, site);
+    free(folder);
     free(site);
+    char *state_dir = get_string(env, get_field(env, settings, "stateDir"));
+    lh_config_set_state_dir(config, state_dir);
+    free(state_dir);
     char *build_date = get_string(env, get_field(env, settings, "buildDate"));
     lh_config_set_build_date(config, build_date);
     free(build_date);

@@ -8,7 +8,7 @@ the work that the vendor bills. It logs to the logger `leasehold`. All times are
 from pkgutil import extend_path as _extend_path
 
 from ._asyncio import AsyncClient, AsyncLicense
-from ._base import ClusterCheck, Counts
+from ._base import ClusterCheck, Counts, SiteCheck, State
 from ._errors import Closed, Denied, Forked, Invalid, LeaseholdError, Overloaded, Unavailable
 from ._native import version as __version__
 from ._threads import Client, License
@@ -29,6 +29,8 @@ __all__ = [
     "LeaseholdError",
     "License",
     "Overloaded",
+    "SiteCheck",
+    "State",
     "Unavailable",
     "__version__",
 ]

@@ -11,10 +11,12 @@ from ._base import (
     BaseLicense,
     ClusterCheck,
     Features,
+    SiteCheck,
     abandon,
     lines,
     milliseconds,
     poll_check,
+    poll_sites,
     tenant_name,
 )
 from ._errors import Invalid, unwrap
@@ -54,15 +56,27 @@ class AsyncClient(BaseClient):
             await asyncio.sleep(pause_after(loop.time() - began))
         return check
 
+    async def check_sites(self) -> list[SiteCheck]:
+        """Like `Client.check_sites`."""
+        loop = self._own_loop()
+        pending, began = unwrap(self._native.start_site_check()), loop.time()
+        while (sites := poll_sites(pending)) is None:
+            await asyncio.sleep(pause_after(loop.time() - began))
+        return sites
+
     async def checkout(
-        self, features: Features, *, wait: float = 0, tenant: str | None = None
+        self,
+        features: Features,
+        *,
+        wait: float = 0,
+        tenant: str | None = None,
+        optional: bool = False,
     ) -> AsyncLicense:
         """Like `Client.checkout`. If the task is canceled, the checkout is, too."""
         loop = self._own_loop()
         self._early_flush.before_checkout()
-        ticket = unwrap(
-            self._native.start_checkout(tenant_name(tenant), lines(features), milliseconds(wait))
-        )
+        request = tenant_name(tenant), lines(features), milliseconds(wait), bool(optional)
+        ticket = unwrap(self._native.start_checkout(*request))
         answer = self._answers[ticket] = loop.create_future()
         try:
             return AsyncLicense(unwrap(await answer), self)

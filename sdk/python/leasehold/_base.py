@@ -7,7 +7,7 @@ import logging
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Callable, NamedTuple, TypeVar, Union
+from typing import Any, Callable, NamedTuple, TypeVar, Union
 
 from . import _exit, _native
 from ._errors import Closed, Forked, Invalid, LeaseholdError, unwrap
@@ -17,8 +17,10 @@ Features = Union[str, Iterable[str], Mapping[str, int]]
 """A feature or several, for one unit of each, or the units by feature."""
 File = Union[str, "os.PathLike[str]", bytes, None]
 """The path of a PEM file, or its contents as bytes."""
+Folder = Union[str, "os.PathLike[str]"]
 Answer = Union[_native.License, _native.Failure]
 SomeLicense = TypeVar("SomeLicense", bound="BaseLicense")
+SomeClient = TypeVar("SomeClient", bound="BaseClient")
 
 TIMEOUT = 5.0
 """How long a function waits for the nodes by default."""
@@ -52,19 +54,42 @@ class ClusterCheck(NamedTuple):
     """The node has no recent contact with a leader, so a later check may list other features."""
 
 
+class SiteCheck(NamedTuple):
+    """What a client's `check_sites` has found for one site."""
+
+    site: str
+    reach: str
+    """`ANSWERS`, `NO_ANSWER`, or `NOT_CHECKED` if its address has led to another site."""
+    detail: str
+    """For people: the address that has answered, or else what is wrong."""
+
+
+class State(NamedTuple):
+    """The node in use, and totals since the client was opened."""
+
+    node: str
+    """`host:port`. Empty while no node that grants licenses answers."""
+    site: str
+    """That node's site. Empty if it is not known."""
+    grants: int
+    denials: int
+    """Checkouts that have ended without a license, also for lack of an answer."""
+    lapses: int
+    """How often a license has lapsed, or was evicted."""
+
+
 class BaseLicense:
     """The client renews a license until you check it in, even if you keep no reference to it."""
-
-    is_valid: Callable[[], bool]
-    """Whether the engine may start work with the license. If it has lapsed, the engine may finish
-    the running phone call, and the client tries to get a new one."""
 
     def __init__(self, native: _native.License, client: BaseClient) -> None:
         self._native, self._client = native, client
         self._watcher: Callable[[bool], object] | None = None
-        # A method in Python would take longer than the check itself.
-        self.is_valid = native.is_valid
         client._held[native.number()] = self
+
+    def is_valid(self) -> bool:
+        """Whether the engine may start work with the license. If it has lapsed, the engine may
+        finish the running phone call, and the client tries to get a new one."""
+        return self._native.is_valid()
 
     def time_left(self) -> float:
         """For how long the license stays valid without a renewal. 0: it is not valid."""
@@ -123,9 +148,11 @@ class BaseLicense:
 class BaseClient:
     def __init__(
         self,
-        nodes: str | Iterable[str] | Mapping[str, str],
+        nodes: str | Iterable[str] | Mapping[str, str] = (),
         *,
         site: str = "",
+        folder: Folder | None = None,
+        state_dir: Folder | None = None,
         ca: File = None,
         certificate: File = None,
         key: File = None,
@@ -143,6 +170,9 @@ class BaseClient:
         nodes: `host:port` of 1 to 64 nodes, or the site of each by its address. Name at least one
             node of each site.
         site: the engine's own site, whose nodes the client prefers.
+        folder: the one that the operators hand over. It has the nodes and the next three files.
+        state_dir: a folder for the work that no node confirms in a flush or close. The next client
+            with that folder sends it. Engines with the same certificate name may share one.
         ca, certificate, key: paths of PEM files, which the client reads again for each new
             connection, or their contents as `bytes`. Without `ca`, connections are not encrypted.
         server_name: the name in the nodes' certificates, if it is not the host of their addresses.
@@ -159,7 +189,7 @@ class BaseClient:
         sites = nodes if isinstance(nodes, Mapping) else {}
         opened = _native.Client.open(
             [(address, sites.get(address, "")) for address in addresses],
-            site,
+            (site, optional_path(folder), optional_path(state_dir)),
             learns_nodes,
             (path_or_pem(ca), path_or_pem(certificate), path_or_pem(key)),
             server_name,
@@ -173,6 +203,19 @@ class BaseClient:
         self._early_flush = _exit.EarlyFlush(self._native)
         self._begin()
         _exit.handlers.add(self._close_at_exit)
+
+    @classmethod
+    def open(  # noqa: PYI019 (Python 3.9 has no `Self`)
+        cls: type[SomeClient], folder: Folder, site: str, **settings: Any
+    ) -> SomeClient:
+        """Opens a client with the folder that the operators hand over, for an engine at `site`.
+        The other settings are those of the constructor."""
+        return cls(folder=folder, site=site, **settings)
+
+    def state(self) -> State:
+        """The node in use, and the totals of grants, denials and lapses. This asks no node."""
+        state = unwrap(self._native.state())
+        return State(state.node, state.site, state.grants, state.denials, state.lapses)
 
     def counts(self) -> Counts:
         """How many checkouts the client has in each state."""
@@ -252,6 +295,20 @@ def poll_check(pending: _native.PendingCheck) -> ClusterCheck | None:
         features,
         check.is_provisional,
     )
+
+
+def poll_sites(pending: _native.PendingSites) -> list[SiteCheck] | None:
+    sites = unwrap(pending.poll())
+    if sites is None:
+        return None
+    checks: list[SiteCheck] = []
+    while check := sites.get(len(checks)):
+        checks.append(SiteCheck(check.site, check.reach, check.detail))
+    return checks
+
+
+def optional_path(folder: Folder | None) -> str | None:
+    return None if folder is None else os.fsdecode(folder)
 
 
 def key_list(vendor_keys: Iterable[bytes]) -> list[bytes]:

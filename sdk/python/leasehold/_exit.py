@@ -1,7 +1,7 @@
 """Gets the last work onto the bill when the process ends in an orderly way.
 
 Scripts, gunicorn's workers and most workers of `multiprocessing` run exit handlers, and these close
-the clients. At the default action of SIGTERM, a handler in the native module closes them.
+the clients. At the default action of SIGTERM or SIGHUP, a handler in the native module closes them.
 
 uvicorn removes that handler: it finishes its requests, restores the default action, and raises the
 signal again. There, `EarlyFlush` reports the work in advance.

@@ -22,10 +22,12 @@ from ._base import (
     BaseLicense,
     ClusterCheck,
     Features,
+    SiteCheck,
     abandon,
     lines,
     milliseconds,
     poll_check,
+    poll_sites,
     tenant_name,
 )
 from ._errors import Unavailable, unwrap
@@ -81,22 +83,38 @@ class Client(BaseClient):
             sleep(pause_after(time.monotonic() - began))
         return check
 
+    def check_sites(self) -> list[SiteCheck]:
+        """Checks whether the client reaches each site, as it must when its own site fails. Raises
+        `Unavailable` only if no node answers."""
+        self._start()
+        pending, began = unwrap(self._native.start_site_check()), time.monotonic()
+        while (sites := poll_sites(pending)) is None:
+            sleep(pause_after(time.monotonic() - began))
+        return sites
+
     def checkout(
-        self, features: Features, *, wait: float = 0, tenant: str | None = None
+        self,
+        features: Features,
+        *,
+        wait: float = 0,
+        tenant: str | None = None,
+        optional: bool = False,
     ) -> License:
         """Checks out all of the units, or none. If they are in use, this waits up to `wait`
         seconds (at most 60) for them. Raises `Denied` or `Unavailable`. An exception that ends the
         wait, such as `KeyboardInterrupt`, cancels the checkout.
 
         tenant: whose call it is, such as `acme`. `None`, or a name that the operator's policy does
-            not declare, stands for the client's default tenant."""
-        wanted, wait_ms = lines(features), milliseconds(wait)
+            not declare, stands for the client's default tenant.
+        optional: the engine has a fallback, such as the next tier. Operators then see a denial as a
+            lack of units, and not as a caller who went without."""
+        request = tenant_name(tenant), lines(features), milliseconds(wait), bool(optional)
         self._start()
         self._early_flush.before_checkout()
         waiter, ticket = Waiter(), 0
         try:
             with self._lock:
-                ticket = unwrap(self._native.start_checkout(tenant_name(tenant), wanted, wait_ms))
+                ticket = unwrap(self._native.start_checkout(*request))
                 self._waiters[ticket] = waiter
             answer = self._wait_for_answer(waiter, self._checkout_timeout + wait + ANSWER_GRACE)
             return License(unwrap(answer), self)
@@ -108,7 +126,8 @@ class Client(BaseClient):
             raise
 
     def flush(self, timeout: float = TIMEOUT) -> None:
-        """Reports all work now, and waits until nodes have confirmed that and all check-ins."""
+        """Reports all work now, and waits until nodes have confirmed that and all check-ins.
+        After the timeout, it saves the work in `state_dir`, and raises `Unavailable`."""
         self._flush(timeout)
 
     def close(self, timeout: float = TIMEOUT) -> None:

@@ -17,9 +17,10 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use leasehold_embedded::{
-    ClientEvent, ClientSettings, ClientStatus, ClusterCheck, Deadlines, EmbeddedClient, Endpoint,
-    License, PendingResult, ProcessLocal, SdkError, Usage, close_at_sigterm, intercept_sigterm,
-    locked, park_if_terminating, reason_name, rule_name, spawn_without_signals,
+    CheckoutRequest, ClientEvent, ClientSettings, ClientState, ClientStatus, ClusterCheck,
+    Deadlines, EmbeddedClient, Endpoint, License, PendingResult, ProcessLocal, SdkError, SiteCheck,
+    Usage, close_at_sigterm, intercept_sigterm, locked, park_if_terminating, rule_name,
+    spawn_without_signals,
 };
 use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
@@ -34,6 +35,10 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<Operation>()?;
     module.add_class::<PendingCheck>()?;
     module.add_class::<Check>()?;
+    module.add_class::<PendingSites>()?;
+    module.add_class::<Sites>()?;
+    module.add_class::<Site>()?;
+    module.add_class::<State>()?;
     module.add_class::<Event>()?;
     module.add_class::<Counts>()?;
     module.add_class::<Failure>()
@@ -66,6 +71,32 @@ struct Check {
     is_provisional: bool,
     /// Separated by spaces, because this module must not create a list.
     features: String,
+}
+
+/// A check of the sites that runs in the background.
+#[pyclass(frozen)]
+struct PendingSites(ProcessLocal<Mutex<PendingResult<Vec<SiteCheck>>>>);
+
+/// Its result, because this module must not create a list.
+#[pyclass(frozen)]
+struct Sites(Vec<SiteCheck>);
+
+/// A [`SiteCheck`].
+#[pyclass(frozen, get_all)]
+struct Site {
+    site: String,
+    reach: &'static str,
+    detail: String,
+}
+
+/// A [`ClientState`].
+#[pyclass(frozen, get_all)]
+struct State {
+    node: String,
+    site: String,
+    grants: u64,
+    denials: u64,
+    lapses: u64,
 }
 
 /// A [`ClientEvent`]. `number` is its ticket, its license or its log level.
@@ -110,12 +141,13 @@ enum Outcome<T> {
 
 #[pymethods]
 impl NativeClient {
+    /// `place` has the engine's site, its folder and its `state_dir`.
     /// `tls` has the authority, the certificate and the key: each as a path, as PEM or as `None`.
     /// `engine` has what is built into the engine: its build date, version and vendor keys.
     #[staticmethod]
     fn open(
         nodes: &Bound<'_, PyList>,
-        site: String,
+        place: (String, Option<Bound<'_, PyAny>>, Option<Bound<'_, PyAny>>),
         learns_nodes: bool,
         tls: (Bound<'_, PyAny>, Bound<'_, PyAny>, Bound<'_, PyAny>),
         server_name: Option<String>,
@@ -131,7 +163,12 @@ impl NativeClient {
         let (key, key_pem) = path_or_pem(&tls.2)?;
         let (connect_ms, call_ms, checkout_ms) = deadlines_ms;
         let (build_date, engine_version, vendor_keys) = engine;
+        let (site, folder, state_dir) = place;
+        let [folder, state_dir] =
+            [folder, state_dir].map(|path| path.map(|it| it.extract()).transpose());
         let settings = ClientSettings {
+            folder: folder?,
+            state_dir: state_dir?,
             nodes,
             learns_nodes,
             site,
@@ -154,17 +191,26 @@ impl NativeClient {
         self.0.check().map(|pending| PendingCheck(ProcessLocal::new(Mutex::new(pending)))).into()
     }
 
+    fn start_site_check(&self) -> Outcome<PendingSites> {
+        self.0
+            .check_sites()
+            .map(|pending| PendingSites(ProcessLocal::new(Mutex::new(pending))))
+            .into()
+    }
+
     fn start_checkout(
         &self,
         tenant: String,
         lines: &Bound<'_, PyList>,
         wait_ms: u64,
+        is_optional: bool,
     ) -> PyResult<Outcome<u64>> {
         let lines: Vec<(String, u64)> =
             lines.iter().map(|line| line.extract()).collect::<PyResult<_>>()?;
         let lines: Vec<_> =
             lines.iter().map(|(feature, units)| (feature.as_str(), *units)).collect();
-        Ok(self.0.start_checkout(&tenant, &lines, wait_ms).into())
+        let request = CheckoutRequest { features: &lines, tenant: &tenant, wait_ms, is_optional };
+        Ok(self.0.start_checkout(request).into())
     }
 
     fn cancel(&self, ticket: u64) {
@@ -195,6 +241,20 @@ impl NativeClient {
                 active,
                 lapsed,
                 ending,
+            })
+            .into()
+    }
+
+    /// Like `counts`.
+    fn state(&self) -> Outcome<State> {
+        let state = self.0.state();
+        state
+            .map(|ClientState { node, site, grants, denials, lapses, .. }| State {
+                node,
+                site,
+                grants,
+                denials,
+                lapses,
             })
             .into()
     }
@@ -295,6 +355,24 @@ impl PendingCheck {
     }
 }
 
+#[pymethods]
+impl PendingSites {
+    /// Like `PendingCheck::poll`.
+    fn poll(&self) -> Outcome<Option<Sites>> {
+        let result =
+            self.0.get().and_then(|pending| locked(pending).wait_for(Duration::ZERO).transpose());
+        result.map(|sites| sites.map(Sites)).into()
+    }
+}
+
+#[pymethods]
+impl Sites {
+    fn get(&self, index: usize) -> Option<Site> {
+        let SiteCheck { site, reach, detail, .. } = self.0.get(index)?.clone();
+        Some(Site { site, reach: reach.name(), detail })
+    }
+}
+
 impl From<ClusterCheck> for Check {
     fn from(check: ClusterCheck) -> Self {
         let ClusterCheck { address, cluster_id, site, is_vendor_verified, is_provisional, .. } =
@@ -342,7 +420,7 @@ impl From<SdkError> for Failure {
                 return Self {
                     kind: "Denied",
                     text,
-                    reason: reason_name(denial.reason),
+                    reason: denial.reason_name(),
                     rule: denial.rule().map(rule_name),
                     retry_after_ms: denial.retry_after_ms,
                     feature: denial.feature,

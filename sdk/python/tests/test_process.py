@@ -160,6 +160,13 @@ class Sigterm(unittest.TestCase):
         process.terminate()
         self.assert_ends_and_is_billed(process, -signal.SIGTERM)
 
+    def test_a_program_whose_terminal_closes_reports_its_work(self) -> None:
+        process = self.start(
+            f"signal.signal(signal.SIGHUP, signal.SIG_DFL); call(); time.sleep({TIMEOUT})"
+        )
+        process.send_signal(signal.SIGHUP)
+        self.assert_ends_and_is_billed(process, -signal.SIGHUP)
+
     def test_a_program_that_kills_itself_does_not_go_on(self) -> None:
         process = self.start("call(); signal.raise_signal(signal.SIGTERM); os._exit(3)")
         self.assert_ends_and_is_billed(process, -signal.SIGTERM)

@@ -80,6 +80,7 @@ impl DenialLog {
         // A lost call's new checkout may be denied, but stands for no further caller.
         let outcome = match call.failure {
             CallFailure::LostLicense => (!call.is_abandoned).then_some(LoggedOutcome::LostLicense),
+            CallFailure::Denied if call.is_optional => None,
             CallFailure::Denied => {
                 (call.outcome == CallOutcome::WentWithout).then_some(LoggedOutcome::WentWithout)
             }
@@ -133,6 +134,7 @@ impl DenialLog {
 
     fn count_without_verdict(&mut self, now_ms: u64, call: &CallRecord) {
         match call.failure {
+            CallFailure::Denied if call.is_optional => {}
             CallFailure::Denied => self.count(now_ms, call, LoggedOutcome::Undecided),
             // No other node can undo that.
             CallFailure::LostLicense => self.add_verdict(now_ms, call),

@@ -3,22 +3,32 @@
 //! This is the handle of an actor. Each method sends a message to the mailbox of one background
 //! task (`task.rs`), which all clones share, and awaits the reply on a oneshot channel.
 
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use leasehold_clock::Clock;
 use leasehold_types::proof::VendorKeys;
 use leasehold_wire::v1::CheckoutLine;
-use tokio::sync::oneshot;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
 use crate::check::ClusterCheck;
 use crate::config::{ClientConfig, Deadlines, Endpoint, InvalidConfig, TlsSources};
 use crate::connection::{SharedEngineVersion, random_bytes};
-use crate::error::{CheckError, CheckoutError, ConnectError};
+use crate::error::{CheckError, CheckoutError, ConnectError, FlushError};
 use crate::guard::Guard;
-use crate::mailbox::{CheckoutTicket, ClientRequest, Mailbox, Recipient, ResultSink, mailbox};
+use crate::mailbox::{
+    CheckoutTicket, ClientRequest, FlushOutcome, Mailbox, Recipient, ResultSink, mailbox,
+};
 use crate::nodes::NodeConnections;
 use crate::observer::Observer;
 use crate::router::Router;
+use crate::saved_report::UnconfirmedWork;
+use crate::site_check::SiteCheck;
+use crate::state::ClientState;
 use crate::state_machine::{CheckoutTerms, ClientMachine, MachineTimeouts};
 use crate::task::ClientTask;
 
@@ -60,6 +70,15 @@ pub struct ClientStatus {
 }
 
 impl Client {
+    /// Starts a client with the folder that the operators hand over, for an engine at `site`. For vendor keys or other
+    /// settings, begin with [`ClientConfig::from_folder`].
+    ///
+    /// # Errors
+    /// If the folder is no engine's, or has no addresses.
+    pub fn open(folder: impl AsRef<Path>, site: &str) -> Result<Self, InvalidConfig> {
+        Self::connect(&ClientConfig::from_folder(folder, site)?)
+    }
+
     /// Starts a client. Call this on a tokio runtime. The client connects in the background.
     ///
     /// # Errors
@@ -152,6 +171,28 @@ impl Client {
         self.engine_version.get_or_init(|| format!("{major}.{minor}.{patch}"));
     }
 
+    /// Gives the client a folder for the work that no node confirms in a flush, and lets it send what earlier processes
+    /// have left there. Engines with the same certificate name may share one.
+    ///
+    /// # Errors
+    /// If the folder can't be created or written.
+    pub fn set_state_dir(&self, folder: impl AsRef<Path>) -> Result<(), InvalidConfig> {
+        let prepare = |folder: &Path| {
+            let folder = std::path::absolute(folder)?;
+            if folder.is_file() {
+                return Err(std::io::ErrorKind::NotADirectory.into());
+            }
+            DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
+            rustix::fs::access(&folder, rustix::fs::Access::WRITE_OK)?;
+            Ok(folder)
+        };
+        let folder = prepare(folder.as_ref()).map_err(|error: std::io::Error| {
+            InvalidConfig::Folder { folder: folder.as_ref().to_owned(), problem: error.to_string() }
+        })?;
+        self.mailbox.send(ClientRequest::SetStateDir(folder));
+        Ok(())
+    }
+
     /// Asks whether the engine reaches a cluster, and which features it may use there. This takes
     /// no license. Like a checkout, it tries the nodes of the engine's site first, and lasts at
     /// most [`Deadlines::checkout_ms`]. Await it on a tokio runtime.
@@ -168,9 +209,18 @@ impl Client {
     /// # Errors
     /// Like [`Client::check`].
     pub async fn check_for_build(&self, build_date: &str) -> Result<ClusterCheck, CheckError> {
-        let (reply, plan) = oneshot::channel();
-        self.mailbox.send(ClientRequest::PlanCheck { reply });
-        plan.await.map_err(|_| CheckError::Stopped)?.run(build_date).await
+        let plan = self.mailbox.ask(|reply| ClientRequest::PlanCheck { reply }).await;
+        plan.ok_or(CheckError::Stopped)?.run(build_date).await
+    }
+
+    /// Asks whether the engine reaches each site of its cluster, as it must when its own site fails. The sites are in
+    /// the order of their names. This lasts at most twice [`Deadlines::call_ms`].
+    ///
+    /// # Errors
+    /// If no node answers.
+    pub async fn check_sites(&self) -> Result<Vec<SiteCheck>, CheckError> {
+        let plan = self.mailbox.ask(|reply| ClientRequest::PlanSiteCheck { reply }).await;
+        plan.ok_or(CheckError::Stopped)?.run().await
     }
 
     /// Checks out all of `features`, or none of them. Each entry is a feature's name and how many
@@ -208,6 +258,25 @@ impl Client {
         self.mailbox.checkout(checkout_terms(tenant, features, options)).await
     }
 
+    /// Like [`Client::checkout_for`], if the engine has a fallback, such as the next tier or another voice. Operators
+    /// then see a denial as a lack of units, and not as a caller who went without.
+    ///
+    /// # Errors
+    /// Like [`Client::checkout_for`].
+    pub async fn checkout_optional(
+        &self,
+        tenant: &str,
+        features: &[(&str, u64)],
+        options: CheckoutOptions,
+    ) -> Result<Guard, CheckoutError> {
+        self.mailbox
+            .checkout(CheckoutTerms {
+                is_optional: true,
+                ..checkout_terms(tenant, features, options)
+            })
+            .await
+    }
+
     /// For `leasehold run`: like [`Client::checkout_for`], but the wait may have any length, and outlasts
     /// each denial that may pass. All attempts have one request id, so the cluster counts one caller.
     #[doc(hidden)]
@@ -216,10 +285,13 @@ impl Client {
         tenant: &str,
         features: &[(&str, u64)],
         options: CheckoutOptions,
+        is_optional: bool,
     ) -> Result<Guard, CheckoutError> {
         let wait_ms = options.wait_ms.min(LONGEST_WAIT_MS);
         let terms = checkout_terms(tenant, features, options);
-        self.mailbox.checkout(CheckoutTerms { wait_ms, is_patient: true, ..terms }).await
+        self.mailbox
+            .checkout(CheckoutTerms { wait_ms, is_patient: true, is_optional, ..terms })
+            .await
     }
 
     /// For `leasehold-embedded`: names the recipient of [`Client::submit`]'s results.
@@ -235,8 +307,10 @@ impl Client {
         tenant: &str,
         features: &[(&str, u64)],
         options: CheckoutOptions,
+        is_optional: bool,
     ) -> Result<CheckoutTicket, CheckoutError> {
-        self.mailbox.submit(checkout_terms(tenant, features, options), Recipient::Sink)
+        let terms = CheckoutTerms { is_optional, ..checkout_terms(tenant, features, options) };
+        self.mailbox.submit(terms, Recipient::Sink)
     }
 
     /// Cancels a submitted checkout. The sink may still get its result.
@@ -252,22 +326,48 @@ impl Client {
         let _ = self.try_flush().await;
     }
 
-    /// Like [`Client::flush`]. Returns `false` if some usage may be missing from the vendor's bill:
-    /// a node has rejected it since the last flush, no node has acknowledged it for 30 s, or the
-    /// client's task has ended.
+    /// Like [`Client::flush`]. Returns `false` if [`Client::flush_within`] would fail.
     #[must_use]
     pub async fn try_flush(&self) -> bool {
-        let (reply, reply_receiver) = oneshot::channel();
-        self.mailbox.send(ClientRequest::Flush { reply });
-        reply_receiver.await == Ok(true)
+        self.flush_within(Duration::MAX).await.is_ok()
+    }
+
+    /// Like [`Client::flush`], for at most `limit`. It also ends when no node has acknowledged a report for 30 s.
+    ///
+    /// # Errors
+    /// If a node has rejected some work since the last flush, or no node has confirmed all of it. The client then
+    /// saves it in its [`state_dir`](Client::set_state_dir), and keeps trying.
+    pub async fn flush_within(&self, limit: Duration) -> Result<(), FlushError> {
+        match timeout(limit, self.mailbox.ask(|reply| ClientRequest::Flush { reply })).await {
+            Ok(Some(FlushOutcome::Confirmed)) => Ok(()),
+            Ok(Some(FlushOutcome::Refused)) => Err(FlushError::Refused),
+            Ok(None) => Err(FlushError::Stopped),
+            Ok(Some(FlushOutcome::GivenUp)) | Err(_) => {
+                Err(FlushError::Unconfirmed { work: self.save_work().await })
+            }
+        }
+    }
+
+    /// Saves the work that no node has confirmed, as a flush does when it fails.
+    #[doc(hidden)]
+    pub async fn save_work(&self) -> UnconfirmedWork {
+        // A task that has ended has saved its work.
+        let Some(job) = self.mailbox.ask(|reply| ClientRequest::PlanSave { reply }).await else {
+            return UnconfirmedWork::None;
+        };
+        let saved = spawn_blocking(|| job.run()).await;
+        saved.unwrap_or_else(|error| UnconfirmedWork::NotSaved(error.to_string()))
     }
 
     /// Returns how many licenses are in each state. All counts are zero if the client's task has
     /// ended.
     pub async fn status(&self) -> ClientStatus {
-        let (reply, reply_receiver) = oneshot::channel();
-        self.mailbox.send(ClientRequest::Status { reply });
-        reply_receiver.await.unwrap_or_default()
+        self.mailbox.ask(|reply| ClientRequest::Status { reply }).await.unwrap_or_default()
+    }
+
+    /// The node in use, and the totals of grants, denials and lapses. This asks no node.
+    pub async fn state(&self) -> ClientState {
+        self.mailbox.ask(|reply| ClientRequest::State { reply }).await.unwrap_or_default()
     }
 }
 
@@ -286,5 +386,6 @@ fn checkout_terms(
         build_date: options.build_date.unwrap_or_default(),
         tenant: tenant.to_owned(),
         is_patient: false,
+        is_optional: false,
     }
 }

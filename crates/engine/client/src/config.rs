@@ -41,6 +41,48 @@ impl Endpoint {
     }
 }
 
+/// The port at which nodes serve engines, unless it is changed.
+const DEFAULT_PORT: u16 = 7400;
+
+/// Addresses as people write them: in a list, or in one text with commas. A host needs no port.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize)]
+#[serde(untagged, expecting = "expected an address, or a list of addresses")]
+pub enum AddressList {
+    One(String),
+    Several(Vec<String>),
+}
+
+impl Default for AddressList {
+    fn default() -> Self {
+        Self::Several(Vec::new())
+    }
+}
+
+impl AddressList {
+    /// The addresses, of which each has a port: its own, or `port`.
+    #[must_use]
+    pub fn with_port(&self, port: u16) -> Vec<String> {
+        let texts = match self {
+            Self::One(text) => std::slice::from_ref(text),
+            Self::Several(texts) => texts,
+        };
+        let entries = texts.iter().flat_map(|text| text.split(',')).map(str::trim);
+        let complete = |entry: &str| {
+            let (host, rest) = entry.split_at(entry.find('/').unwrap_or(entry.len()));
+            let has_port = host.contains(':') && !host.ends_with(']');
+            if has_port { entry.to_owned() } else { format!("{host}:{port}{rest}") }
+        };
+        entries.filter(|entry| !entry.is_empty()).map(complete).collect()
+    }
+
+    /// Like [`Self::with_port`], for the port of engines.
+    #[must_use]
+    pub fn with_default_port(&self) -> Vec<String> {
+        self.with_port(DEFAULT_PORT)
+    }
+}
+
 /// How connections are protected.
 #[derive(Clone, Debug)]
 pub enum Security {
@@ -142,6 +184,8 @@ pub enum InvalidConfig {
     Tls(#[from] TlsError),
     #[error("server_name `{name}` is not a host name")]
     ServerName { name: String },
+    #[error("the folder {} can't be used: {problem}", folder.display())]
+    Folder { folder: PathBuf, problem: String },
     #[error("the operating system gave no random bytes: {0}")]
     Random(String),
 }
@@ -219,6 +263,12 @@ mod tests {
             let error = config(&[bad]).validate().unwrap_err().to_string();
             assert!(error.contains(&format!("`{bad}`")), "{bad}: {error}");
         }
+    }
+
+    #[test]
+    fn a_list_may_have_spaces_and_hosts_without_ports() {
+        let list = AddressList::One("a:1, b ,[::1],c/ID,".to_owned());
+        assert_eq!(list.with_default_port(), ["a:1", "b:7400", "[::1]:7400", "c:7400/ID"]);
     }
 
     #[test]

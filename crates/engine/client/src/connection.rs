@@ -14,6 +14,7 @@ use leasehold_transport::{
     CertificateRejection, Connector, ConnectorError, Credentials, LastCertificateRejection,
     is_connection_limit_error, redacted, was_never_connected,
 };
+use leasehold_types::names::ClusterId;
 use leasehold_types::proof::VendorKeys;
 use leasehold_wire::v1::failures_client::FailuresClient;
 use leasehold_wire::v1::licensing_client::LicensingClient;
@@ -26,8 +27,8 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::cluster_pin::ClusterPin;
-use crate::config::{ClientConfig, Deadlines, InvalidConfig, TlsSources, split_address};
-use crate::state_machine::FailureReport;
+use crate::config::{ClientConfig, Deadlines, Endpoint, InvalidConfig, TlsSources, split_address};
+use crate::state_machine::{FailureReport, ReportAnswer};
 use crate::trust::{NodeTrust, limit_grant, limit_renewal};
 
 /// A request that failed, so that none of its items has an answer.
@@ -237,23 +238,28 @@ impl Connection {
         Ok(self.await_response(self.call_ms, response_future).await?.answers)
     }
 
-    /// Reports the usage of checkouts. Each report has its own `number`, by which the cluster
-    /// detects duplicates. Retry with the same number until a node has answered. `age_ms` is the
-    /// age of the oldest usage in the report.
-    ///
-    /// # Errors
-    /// If the request failed. The node may have counted the report.
-    pub async fn report(
+    /// Sends a report to the `cluster` with this id, or else to the one in use. If that fails, the node may have
+    /// counted it. `request.engine_instance` may be empty for this client's own.
+    pub(crate) async fn report(
         &self,
-        number: u64,
-        items: Vec<v1::ReportItem>,
-        age_ms: u64,
-    ) -> Result<v1::ReportResponse, CallError> {
-        let engine_instance = self.sender.engine_instance.clone().into();
-        let request = v1::ReportRequest { engine_instance, number, items, age_ms };
-        let mut client = self.client.clone();
-        let response_future = client.report(self.request(request, self.call_ms));
-        self.await_response(self.call_ms, response_future).await
+        mut request: v1::ReportRequest,
+        cluster: Option<ClusterId>,
+    ) -> Result<ReportAnswer, CallError> {
+        if request.engine_instance.is_empty() {
+            request.engine_instance = self.sender.engine_instance.clone().into();
+        }
+        let mut request = self.request(request, self.call_ms);
+        if let Some(id) = cluster.and_then(|id| id.to_string().parse().ok()) {
+            request.metadata_mut().insert(CLUSTER_HEADER, id);
+        }
+        match self.await_response(self.call_ms, self.client.clone().report(request)).await {
+            Ok(response) => Ok(ReportAnswer::Counted(response)),
+            // A retry can't repair an invalid report, so the error is an answer.
+            Err(CallError { code: Code::InvalidArgument, detail, .. }) => {
+                Ok(ReportAnswer::Refused { detail })
+            }
+            Err(error) => Err(error),
+        }
     }
 
     pub(crate) async fn report_failures(&self, report: &FailureReport) -> Result<(), CallError> {
@@ -286,16 +292,16 @@ impl Connection {
     pub async fn list_nodes(&self) -> Result<Vec<v1::EngineNode>, CallError> {
         let list = self.request_list().await?;
         self.cluster.wait_for_first_address().await;
-        self.cluster.on_cluster_seen(&self.address, &list.cluster_id);
+        self.cluster.on_cluster_seen(&self.address, &list.cluster_id, list.clock_ms);
         let is_own =
             list.cluster_id.is_empty() || self.cluster.id().is_none_or(|id| id == list.cluster_id);
         Ok(if is_own { list.nodes } else { Vec::new() })
     }
 
-    /// Makes this node's cluster the client's, unless it has one.
+    /// Tells the client which cluster this node belongs to.
     pub(crate) async fn learn_cluster(&self) {
         if let Ok(list) = self.request_list().await {
-            self.cluster.on_cluster_seen(&self.address, &list.cluster_id);
+            self.cluster.on_cluster_seen(&self.address, &list.cluster_id, list.clock_ms);
         }
     }
 
@@ -368,7 +374,7 @@ impl Connection {
             Ok(Err(status)) => {
                 let other_cluster =
                     status.metadata().get(CLUSTER_HEADER).and_then(|id| id.to_str().ok());
-                self.cluster.on_cluster_seen(&self.address, other_cluster.unwrap_or_default());
+                self.cluster.on_cluster_seen(&self.address, other_cluster.unwrap_or_default(), 0);
                 Err(CallError {
                     address: self.address.clone(),
                     code: status.code(),
@@ -419,12 +425,17 @@ impl Dialer {
         };
         let requires_proof = vendor_keys.is_some();
         let connector = build_connector(tls, vendor_keys)?;
-        let cluster = Arc::new(ClusterPin::new(config.cluster()));
+        let first_address = config.endpoints.first().map_or("", Endpoint::host_and_port);
+        let cluster = Arc::new(ClusterPin::new(config.cluster(), first_address));
         Ok(Self { connector, requires_proof, deadlines: config.deadlines, sender, cluster })
     }
 
     pub(crate) fn engine_version(&self) -> SharedEngineVersion {
         Arc::clone(&self.sender.engine_version)
+    }
+
+    pub(crate) fn engine_instance(&self) -> &[u8] {
+        &self.sender.engine_instance
     }
 
     pub(crate) fn credentials(&self) -> Option<&Arc<Credentials>> {

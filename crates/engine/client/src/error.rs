@@ -10,6 +10,7 @@ use leasehold_wire::v1::{DenialCause, Denied, PolicyRule, Reason};
 
 use crate::config::InvalidConfig;
 use crate::rule::is_eviction;
+use crate::saved_report::UnconfirmedWork;
 
 /// A node's definite answer that it granted nothing. With [`PolicyRule::CapReached`], the numbers
 /// of units are those of the tenant and its cap.
@@ -63,6 +64,12 @@ impl Denial {
     #[must_use]
     pub fn cause(&self) -> DenialCause {
         self.cause
+    }
+
+    /// The name of the reason as the manual spells it, such as `EXHAUSTED`.
+    #[must_use]
+    pub fn reason_name(&self) -> &'static str {
+        self.reason.as_str_name().trim_prefix("REASON_")
     }
 
     /// Whether an operator or the tenant's `max_duration` has taken the call's license back.
@@ -172,7 +179,7 @@ pub enum ConnectError {
 #[non_exhaustive]
 pub enum CheckError {
     /// The client reaches the cluster, but every checkout would get this denial now.
-    #[error("the cluster would deny every checkout: {0}")]
+    #[error("the cluster would deny every checkout ({}): {}", .0.reason_name(), .0)]
     Denied(Denial),
     /// No node answered before the deadline. `last` describes the last failed attempt, and a failed
     /// proof of the vendor if there was one.
@@ -187,7 +194,7 @@ pub enum CheckError {
 pub enum CheckoutError {
     /// A node denied the checkout. If other nodes might grant it, the client has tried them until
     /// its deadline, and this is the last denial.
-    #[error("checkout denied: {0}")]
+    #[error("checkout denied ({}): {}", .0.reason_name(), .0)]
     Denied(Denial),
     /// No node answered before the deadline. `last` describes the last failed attempt, and a failed
     /// proof of the vendor if there was one.
@@ -207,6 +214,18 @@ pub enum CheckinError {
     Denied(Denial),
     #[error("no license server acknowledged the check-in; the last error: {last}")]
     Unavailable { last: String },
+    #[error("the client has been stopped")]
+    Stopped,
+}
+
+/// Why the vendor's bill may lack some work after a flush.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum FlushError {
+    #[error("a node has refused a report of work, so the vendor's bill lacks it")]
+    Refused,
+    #[error("no node has confirmed all check-ins and reports of work in time; {work}")]
+    Unconfirmed { work: UnconfirmedWork },
     #[error("the client has been stopped")]
     Stopped,
 }

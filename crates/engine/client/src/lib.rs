@@ -29,7 +29,8 @@
 //!   engine.
 //! * The client reports what the engine passed to [`Guard::usage`] with the RPC `Report`: within a
 //!   second after a check-in, and every 10 s while a call runs. Reports are numbered. The client
-//!   retries each until a node has it, and the cluster counts each number once.
+//!   retries each until a node has it, and the cluster counts each number once. With a
+//!   [`state_dir`](Client::set_state_dir), the next process sends what this one could not.
 //! * Every request has a deadline. If a checkout gets no answer, the client retries it with the
 //!   same request id, so that no node grants it twice. If its node answers no ping either, the
 //!   client asks a second node within a few round trips, and keeps the first grant.
@@ -41,6 +42,7 @@
 //! The client does not stop an engine whose license has expired. The engine may finish the running
 //! phone call, and must start nothing new with that license.
 
+mod backlog;
 mod certificate_watch;
 mod check;
 mod client;
@@ -52,12 +54,16 @@ pub mod connection;
 mod error;
 mod failure_reporter;
 mod flaps;
+mod folder;
 mod guard;
 mod mailbox;
 mod nodes;
 mod observer;
 mod router;
 mod rule;
+mod saved_report;
+mod site_check;
+mod state;
 #[doc(hidden)]
 pub mod state_machine;
 mod task;
@@ -67,10 +73,14 @@ mod usage;
 pub use check::{ClusterCheck, UsableFeature};
 pub use client::{CheckoutOptions, Client, ClientStatus};
 pub use config::{
-    ClientConfig, Deadlines, Endpoint, InvalidConfig, Security, TlsFiles, TlsSources,
+    AddressList, ClientConfig, Deadlines, Endpoint, InvalidConfig, Security, TlsFiles, TlsSources,
 };
 pub use connection::{CallError, new_request_id};
-pub use error::{CheckError, CheckinError, CheckoutError, ConnectError, Denial, UnknownFeature};
+pub use error::{
+    CheckError, CheckinError, CheckoutError, ConnectError, Denial, FlushError, UnknownFeature,
+};
+#[doc(hidden)]
+pub use folder::{NODES_FILE, PROFILES_FILE};
 pub use guard::{Guard, GuardProbe, GuardState};
 pub use leasehold_transport::PemSource;
 pub use leasehold_types::proof::{InvalidVendorKeys, VendorKeys};
@@ -81,6 +91,9 @@ pub use mailbox::{CheckoutResult, CheckoutTicket, ResultSink};
 pub use nodes::unknown_site_warning;
 pub use observer::{Observer, Use};
 pub use rule::rule_name;
+pub use saved_report::UnconfirmedWork;
+pub use site_check::{SiteCheck, SiteReach};
+pub use state::ClientState;
 pub use usage::Usage;
 
 /// Compiles the examples in the documentation.

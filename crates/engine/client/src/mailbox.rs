@@ -6,15 +6,19 @@
 //! But each guard sends only once, and checkouts have a limit.
 
 use std::fmt::Debug;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::{mpsc, oneshot};
 
+use crate::backlog::SaveJob;
 use crate::check::CheckPlan;
 use crate::client::ClientStatus;
 use crate::error::{CheckinError, CheckoutError};
 use crate::guard::Guard;
+use crate::site_check::SitePlan;
+use crate::state::ClientState;
 use crate::state_machine::{CheckoutKey, CheckoutTerms, MAX_PENDING_CHECKOUTS};
 
 /// Identifies a checkout until it has its result. It is never 0.
@@ -44,14 +48,33 @@ pub(crate) enum ClientRequest {
     PlanCheck {
         reply: oneshot::Sender<CheckPlan>,
     },
+    PlanSiteCheck {
+        reply: oneshot::Sender<SitePlan>,
+    },
+    SetStateDir(PathBuf),
     Flush {
-        reply: oneshot::Sender<bool>,
+        reply: oneshot::Sender<FlushOutcome>,
+    },
+    /// Numbers the work that no node has confirmed.
+    PlanSave {
+        reply: oneshot::Sender<SaveJob>,
+    },
+    State {
+        reply: oneshot::Sender<ClientState>,
     },
     Status {
         reply: oneshot::Sender<ClientStatus>,
     },
     /// All clones of the client are gone.
     Close,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum FlushOutcome {
+    Confirmed,
+    /// A node has rejected some usage since the last flush.
+    Refused,
+    GivenUp,
 }
 
 /// Where the result of a checkout goes.
@@ -96,6 +119,16 @@ impl Mailbox {
     /// If the task has ended, the request is dropped, and with it any channel for its reply.
     pub(crate) fn send(&self, request: ClientRequest) {
         let _ = self.sender.send(request);
+    }
+
+    /// Sends a request, and waits for its reply. `None` if the task has ended.
+    pub(crate) async fn ask<T>(
+        &self,
+        request: impl FnOnce(oneshot::Sender<T>) -> ClientRequest,
+    ) -> Option<T> {
+        let (reply, answer) = oneshot::channel();
+        self.send(request(reply));
+        answer.await.ok()
     }
 
     pub(crate) async fn checkout(&self, terms: CheckoutTerms) -> CheckoutResult {

@@ -5,7 +5,8 @@
 //! * **Reconnecting.** An address that the cluster does not list may be a load balancer's. While no node
 //!   is up, the client tries new connections to it. The old one stays until a new one serves, because it
 //!   may still renew calls.
-//! * **The cluster.** At its start, it asks the first address which cluster to keep to.
+//! * **The cluster.** At its start, it asks the first address which cluster to keep to. While it uses another
+//!   one, it asks all configured addresses.
 //! * **Renewed certificates.** It connects with the new one, and keeps the old connection until that works.
 //! * **DNS.** It refreshes the addresses of unused nodes, too, in case DNS fails with the node in use.
 
@@ -19,9 +20,10 @@ use tokio::task::JoinSet;
 
 use crate::certificate_watch::CertificateWatch;
 use crate::check::CheckPlan;
-use crate::config::{ClientConfig, ENDPOINTS_MAX, InvalidConfig, TlsSources};
+use crate::config::{ClientConfig, ENDPOINTS_MAX, Endpoint, InvalidConfig, TlsSources};
 use crate::connection::{Connection, Dialer, SharedEngineVersion};
 use crate::router::{NodeIndex, NodeState, Router};
+use crate::site_check::SitePlan;
 use crate::state_machine::ClientMachine;
 use crate::trust::add_proof_failure;
 
@@ -38,7 +40,7 @@ pub(crate) struct NodeConnections {
     /// With the router's indexes. The entry of a forgotten node stays until its index is used again.
     nodes: Vec<KnownNode>,
     configured_count: usize,
-    dialer: Dialer,
+    pub(crate) dialer: Dialer,
     /// `None` if the engine has no certificate.
     certificate: Option<CertificateWatch>,
     /// The engine's own site (data center). Empty if it is not configured.
@@ -56,6 +58,8 @@ pub(crate) struct NodeConnections {
 struct KnownNode {
     /// Shared with each request in flight.
     connection: Arc<Connection>,
+    /// Empty until it is known.
+    site: String,
     /// The cluster has listed this address for a single node, so it is no load balancer's.
     is_one_node: bool,
     reconnected_at_ms: u64,
@@ -67,6 +71,13 @@ pub(crate) enum NodeNews {
     Listed { by: NodeIndex, nodes: Vec<EngineNode> },
     Reconnected { node: NodeIndex, connection: Arc<Connection> },
     CertificateAccepted { node: NodeIndex, connection: Arc<Connection>, reload_count: u64 },
+}
+
+impl KnownNode {
+    fn new(connection: Connection, site: &str) -> Self {
+        let (connection, site) = (Arc::new(connection), site.to_owned());
+        Self { connection, site, is_one_node: false, reconnected_at_ms: 0, reload_count: 0 }
+    }
 }
 
 impl NodeConnections {
@@ -81,10 +92,10 @@ impl NodeConnections {
             .credentials()
             .zip(source)
             .map(|(credentials, source)| CertificateWatch::new(credentials, &source));
-        let nodes = config.endpoints.iter().map(|endpoint| {
-            let connection = Arc::new(dialer.dial(&endpoint.address)?);
-            Ok(KnownNode { connection, is_one_node: false, reconnected_at_ms: 0, reload_count: 0 })
-        });
+        let nodes = config
+            .endpoints
+            .iter()
+            .map(|endpoint| Ok(KnownNode::new(dialer.dial(&endpoint.address)?, &endpoint.site)));
         Ok(Self {
             nodes: nodes.collect::<Result<_, InvalidConfig>>()?,
             configured_count: config.endpoints.len(),
@@ -109,6 +120,22 @@ impl NodeConnections {
         CheckPlan { nodes, site: self.site.clone(), timeout_ms: self.dialer.deadlines.checkout_ms }
     }
 
+    pub(crate) fn plan_site_check(&self, order: &[NodeIndex]) -> SitePlan {
+        let known = order.iter().map(|node| self.endpoint(*node)).collect();
+        SitePlan { dialer: self.dialer.clone(), known, learns_nodes: self.learns_nodes }
+    }
+
+    pub(crate) fn endpoint(&self, node: NodeIndex) -> Endpoint {
+        let KnownNode { connection, site, .. } = &self.nodes[node];
+        Endpoint { address: connection.address().to_owned(), site: site.clone() }
+    }
+
+    /// Such as `a.example:7400 (east)`.
+    pub(crate) fn describe(&self, node: NodeIndex) -> String {
+        let Endpoint { address, site } = self.endpoint(node);
+        if site.is_empty() { address } else { format!("{address} ({site})") }
+    }
+
     /// Makes the text of an error name a failed proof of the vendor, if one of `nodes` has one.
     pub(crate) fn add_proof_failure(&self, last_error: &mut String, nodes: &[NodeIndex]) {
         add_proof_failure(last_error, &self.connections(nodes));
@@ -118,7 +145,7 @@ impl NodeConnections {
         Arc::clone(&self.nodes[node].connection)
     }
 
-    fn connections(&self, nodes: &[NodeIndex]) -> Vec<Connection> {
+    pub(crate) fn connections(&self, nodes: &[NodeIndex]) -> Vec<Connection> {
         nodes.iter().map(|node| Connection::clone(&self.nodes[*node].connection)).collect()
     }
 
@@ -139,9 +166,22 @@ impl NodeConnections {
             self.owes_list = Some(by);
             self.next_discovery_ms = now_ms + DISCOVERY_INTERVAL_MS;
             self.connections(router.order()).iter().for_each(Connection::refresh_addresses);
+            if self.dialer.cluster.is_away_from_home() {
+                self.look_for_home_cluster();
+            }
             let connection = self.connection(by);
             self.requests.spawn(async move {
                 Some(NodeNews::Listed { by, nodes: connection.list_nodes().await.ok()? })
+            });
+        }
+    }
+
+    fn look_for_home_cluster(&mut self) {
+        for node in 0..self.configured_count {
+            let connection = self.connection(node);
+            self.requests.spawn(async move {
+                connection.learn_cluster().await;
+                None
             });
         }
     }
@@ -273,11 +313,24 @@ impl NodeConnections {
         let EngineNode { address, site } = listed;
         // Several nodes may announce the address of their load balancer.
         let is_one_node = list.iter().filter(|other| other.address == *address).count() == 1;
+        let is_same_site = !self.site.is_empty() && *site == self.site;
         let order = machine.router().order();
-        if let Some(node) =
+        if let Some(&node) =
             order.iter().find(|node| self.nodes[**node].connection.address() == address)
         {
-            self.nodes[*node].is_one_node = is_one_node;
+            let known = &mut self.nodes[node];
+            known.is_one_node = is_one_node;
+            if is_one_node && known.site != *site {
+                let label = std::mem::replace(&mut known.site, site.clone());
+                if !label.is_empty() {
+                    tracing::warn!(
+                        "{address} is at site {site}, but this engine's settings say `{}`: correct them",
+                        label.escape_debug()
+                    );
+                } else if is_same_site {
+                    machine.prefer_node(node);
+                }
+            }
             return;
         }
         if !self.learns_nodes || order.len() >= ENDPOINTS_MAX {
@@ -286,9 +339,7 @@ impl NodeConnections {
         let Ok(connection) = self.dialer.dial(address) else { return };
         tracing::info!(address, site, "the client has found another node of the cluster");
         connection.refresh_addresses();
-        let is_same_site = !self.site.is_empty() && *site == self.site;
-        let connection = Arc::new(connection);
-        let known = KnownNode { connection, is_one_node, reconnected_at_ms: 0, reload_count: 0 };
+        let known = KnownNode { is_one_node, ..KnownNode::new(connection, site) };
         // Its address may not work from here.
         match self.nodes.get_mut(machine.add_node(is_same_site)) {
             Some(forgotten) => *forgotten = known,

@@ -115,6 +115,13 @@ impl Router {
         node
     }
 
+    pub(crate) fn prefer(&mut self, node: NodeIndex) {
+        if !std::mem::replace(&mut self.nodes[node].is_same_site, true) {
+            self.order.retain(|other| *other != node);
+            self.place_at_random(node);
+        }
+    }
+
     /// Puts a node anywhere among those of the engine's site, or among the others.
     fn place_at_random(&mut self, node: NodeIndex) {
         let own_count = self.order.partition_point(|other| self.nodes[*other].is_same_site);
@@ -174,6 +181,16 @@ impl Router {
 
     pub(crate) fn is_any_up(&self) -> bool {
         self.order.iter().any(|node| self.state(*node) == NodeState::Up)
+    }
+
+    /// The node that gets new checkouts, once it has answered. `former` remains that while it is only late.
+    pub(crate) fn node_in_use(&self, former: NodeIndex) -> Option<NodeIndex> {
+        let is_used = |node: &NodeIndex| match self.state(*node) {
+            NodeState::Up => true,
+            NodeState::Unconfirmed => *node == former,
+            NodeState::Refusing | NodeState::Down => false,
+        };
+        self.order.iter().copied().find(is_used).filter(|node| self.nodes[*node].answered_at_ms > 0)
     }
 
     /// The node for a request that needs no license.

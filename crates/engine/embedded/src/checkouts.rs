@@ -17,6 +17,19 @@ use crate::client::EmbeddedClientState;
 use crate::pending::ResultSender;
 use crate::{ClientEvent, EventQueue, License, SdkError};
 
+/// What an engine asks for.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CheckoutRequest<'a> {
+    /// Each feature's name and its number of units. The engine gets all of them or none.
+    pub features: &'a [(&'a str, u64)],
+    /// Empty: the client's default tenant.
+    pub tenant: &'a str,
+    /// How long the request may wait for units to become free.
+    pub wait_ms: u64,
+    /// The engine has a fallback.
+    pub is_optional: bool,
+}
+
 /// Where the result of a checkout goes.
 #[derive(Debug)]
 pub(crate) enum Recipient {
@@ -113,12 +126,17 @@ mod tests {
     use super::*;
     use crate::{ClientSettings, Deadlines, EmbeddedClient, Endpoint};
 
-    const FEATURES: &[(&str, u64)] = &[("asr.tier1", 1)];
+    const REQUEST: CheckoutRequest<'_> = CheckoutRequest {
+        features: &[("asr.tier1", 1)],
+        tenant: "",
+        wait_ms: 60_000,
+        is_optional: false,
+    };
 
     #[test]
     fn canceling_ends_the_request_of_a_checkout() {
         let (_node, client) = client_of_silent_node();
-        let ticket = client.start_checkout("", FEATURES, 60_000).unwrap();
+        let ticket = client.start_checkout(REQUEST).unwrap();
         assert_eq!(client.status().unwrap().asking, 1);
         client.cancel(ticket);
         wait_until_nothing_is_asked(&client);
@@ -136,7 +154,7 @@ mod tests {
     #[test]
     fn dropping_a_pending_result_ends_the_request_of_its_checkout() {
         let (_node, client) = client_of_silent_node();
-        let pending = client.checkout("", FEATURES, 60_000).unwrap();
+        let pending = client.checkout(REQUEST).unwrap();
         assert_eq!(client.status().unwrap().asking, 1);
         drop(pending);
         wait_until_nothing_is_asked(&client);
@@ -146,8 +164,8 @@ mod tests {
     #[test]
     fn closing_answers_the_caller_and_lets_the_request_go_on() {
         let (_node, client) = client_of_silent_node();
-        let pending = client.checkout("", FEATURES, 60_000).unwrap();
-        let state = client.state().unwrap();
+        let pending = client.checkout(REQUEST).unwrap();
+        let state = client.shared().unwrap();
         state.with_open(|open| close(&mut open.checkouts, &state.events)).unwrap();
         assert_eq!(pending.wait().unwrap_err(), SdkError::Closed);
         assert_eq!(client.status().unwrap().asking, 1);

@@ -15,13 +15,16 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use leasehold_client::{CheckoutOptions, Client, ClientStatus, ClusterCheck, ConnectError, Guard};
+use leasehold_client::{
+    CheckError, CheckoutOptions, Client, ClientState, ClientStatus, ClusterCheck, ConnectError,
+    Guard, SiteCheck,
+};
 use leasehold_clock::Clock;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::checkouts::{self, Checkouts, Recipient};
+use crate::checkouts::{self, CheckoutRequest, Checkouts, Recipient};
 use crate::pending::stuck_thread_error;
 use crate::process::PerProcess;
 use crate::{
@@ -33,6 +36,10 @@ use crate::{
 const DROP_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The status needs no node, so the I/O thread answers at once.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+/// How much longer than its timeout a flush may take, to save the work that no node has confirmed.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same for each license, whose check-in may wait in the mailbox ahead of the flush. That takes about 30 µs.
+const SAVE_TIMEOUT_PER_LICENSE: Duration = Duration::from_micros(250);
 /// How long `close` waits for checkouts in flight, so that it can check them in. A node answers
 /// within this time, unless the checkout waits in its queue.
 const CHECKOUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -86,7 +93,8 @@ impl EmbeddedClient {
     /// # Errors
     /// A setting is wrong, or a certificate or key can't be used.
     pub fn open(settings: &ClientSettings) -> Result<Self, SdkError> {
-        let state = PerProcess::new(EmbeddedClientState::new(settings)?);
+        let settings = settings.clone().with_folder()?;
+        let state = PerProcess::new(EmbeddedClientState::new(&settings)?);
         Ok(Self { settings: settings.with_absolute_paths(), state })
     }
 
@@ -96,7 +104,7 @@ impl EmbeddedClient {
     /// # Errors
     /// The client is closed, or no thread can be created.
     pub fn start(&self) -> Result<(), SdkError> {
-        let state = self.state()?;
+        let state = self.shared()?;
         state.with_open(|open| open.start(state))?
     }
 
@@ -105,7 +113,7 @@ impl EmbeddedClient {
     /// # Errors
     /// The process was forked after the client was used.
     pub fn events(&self) -> Result<&EventQueue, SdkError> {
-        Ok(&self.state()?.events)
+        Ok(&self.shared()?.events)
     }
 
     /// Checks that the client reaches a cluster, and which features it may use, without taking a
@@ -114,51 +122,58 @@ impl EmbeddedClient {
     /// # Errors
     /// Like [`Self::start`].
     pub fn check(&self) -> Result<PendingResult<ClusterCheck>, SdkError> {
-        self.start()?;
         let build_date = self.settings.build_date.clone().unwrap_or_default();
-        let limit = Duration::from_millis(self.settings.deadlines.checkout_ms);
-        let (sender, pending) = PendingResult::channel(limit);
-        self.state()?.with_open(|open| {
-            let client = open.client.clone();
-            // The check has its own deadline. A second one would hide the cause in its error.
-            open.runtime.spawn(async move {
-                let _ =
-                    sender.send(client.check_for_build(&build_date).await.map_err(SdkError::from));
-            });
-        })?;
-        Ok(pending)
+        let limit_ms = self.settings.deadlines.checkout_ms;
+        self.start_check(
+            limit_ms,
+            |client| async move { client.check_for_build(&build_date).await },
+        )
     }
 
-    /// Checks out all of `features`, or none. Each entry is a feature's name and a number of units.
-    /// The request may wait up to `wait_ms` for units to become free. If the caller drops the
-    /// result, the checkout is canceled, or its license is checked in. An empty `tenant` stands for
-    /// the client's default tenant.
+    /// Checks whether the client reaches each site. This starts the client.
+    ///
+    /// # Errors
+    /// Like [`Self::start`].
+    pub fn check_sites(&self) -> Result<PendingResult<Vec<SiteCheck>>, SdkError> {
+        let limit_ms = 2 * self.settings.deadlines.call_ms;
+        self.start_check(limit_ms, |client| async move { client.check_sites().await })
+    }
+
+    fn start_check<T: Send + 'static, Check>(
+        &self,
+        limit_ms: u64,
+        check: impl FnOnce(Client) -> Check,
+    ) -> Result<PendingResult<T>, SdkError>
+    where
+        Check: Future<Output = Result<T, CheckError>> + Send + 'static,
+    {
+        self.start()?;
+        self.shared()?.with_open(|open| {
+            let check = check(open.client.clone());
+            open.spawn(Duration::from_millis(limit_ms), async { Ok(check.await?) })
+        })
+    }
+
+    /// If the caller drops the result, the checkout is canceled, or its license is checked in.
     ///
     /// # Errors
     /// The request is outside its limits, or the client is closed or overloaded.
     pub fn checkout(
         &self,
-        tenant: &str,
-        features: &[(&str, u64)],
-        wait_ms: u64,
+        request: CheckoutRequest<'_>,
     ) -> Result<PendingResult<License>, SdkError> {
-        let limit_ms = self.settings.deadlines.checkout_ms.saturating_add(wait_ms);
+        let limit_ms = self.settings.deadlines.checkout_ms.saturating_add(request.wait_ms);
         let (sender, pending) = PendingResult::channel(Duration::from_millis(limit_ms));
-        let ticket = self.submit_checkout(tenant, features, wait_ms, Recipient::Caller(sender))?;
-        Ok(pending.canceling_on_drop(Arc::clone(self.state()?), ticket))
+        let ticket = self.submit_checkout(request, Recipient::Caller(sender))?;
+        Ok(pending.canceling_on_drop(Arc::clone(self.shared()?), ticket))
     }
 
     /// Like [`Self::checkout`], but the result arrives as a [`crate::ClientEvent::Answered`].
     ///
     /// # Errors
     /// Like [`Self::checkout`]. Then no event follows.
-    pub fn start_checkout(
-        &self,
-        tenant: &str,
-        features: &[(&str, u64)],
-        wait_ms: u64,
-    ) -> Result<CheckoutTicket, SdkError> {
-        self.submit_checkout(tenant, features, wait_ms, Recipient::EventQueue)
+    pub fn start_checkout(&self, request: CheckoutRequest<'_>) -> Result<CheckoutTicket, SdkError> {
+        self.submit_checkout(request, Recipient::EventQueue)
     }
 
     /// Completes a started checkout with [`SdkError::Canceled`], unless it has completed already.
@@ -173,21 +188,35 @@ impl EmbeddedClient {
     /// # Errors
     /// The client is closed.
     pub fn status(&self) -> Result<ClientStatus, SdkError> {
-        let pending = self.state()?.with_open(|open| {
+        let pending = self.shared()?.with_open(|open| {
             let client = open.client.clone();
-            open.ask(STATUS_TIMEOUT, "the status", async move { Ok(client.status().await) })
+            open.ask(STATUS_TIMEOUT, async move { Ok(client.status().await) })
+        });
+        pending?.wait()
+    }
+
+    /// # Errors
+    /// The client is closed.
+    pub fn state(&self) -> Result<ClientState, SdkError> {
+        let pending = self.shared()?.with_open(|open| {
+            let client = open.client.clone();
+            open.ask(STATUS_TIMEOUT, async move { Ok(client.state().await) })
         });
         pending?.wait()
     }
 
     /// Reports all usage now. The result says whether nodes have acknowledged the usage and all
-    /// check-ins within `timeout`.
+    /// check-ins within `timeout`. If not, the work is saved in the `state_dir`.
     ///
     /// # Errors
     /// The client is closed.
     pub fn flush(&self, timeout: Duration) -> Result<PendingResult<()>, SdkError> {
-        self.state()?
-            .with_open(|open| open.ask(timeout, FLUSH_DESCRIPTION, flush(open.client.clone())))
+        self.shared()?.with_open(|open| {
+            let client = open.client.clone();
+            open.ask(open.with_time_to_save(timeout), async move {
+                Ok(client.flush_within(timeout).await?)
+            })
+        })
     }
 
     /// Cancels all checkouts, checks all licenses in, reports all usage, and stops the I/O thread.
@@ -196,7 +225,7 @@ impl EmbeddedClient {
     /// # Errors
     /// Nodes have not confirmed all of that within `timeout`. The client is closed anyway.
     pub fn close(&self, timeout: Duration) -> Result<(), SdkError> {
-        let state = match self.state() {
+        let state = match self.shared() {
             // A forked child that can't read the certificates has never used the client.
             Err(SdkError::Invalid(_)) => return Ok(()),
             state => state?,
@@ -217,24 +246,22 @@ impl EmbeddedClient {
 
     fn submit_checkout(
         &self,
-        tenant: &str,
-        features: &[(&str, u64)],
-        wait_ms: u64,
+        CheckoutRequest { features, tenant, wait_ms, is_optional }: CheckoutRequest<'_>,
         recipient: Recipient,
     ) -> Result<CheckoutTicket, SdkError> {
-        let state = self.state()?;
+        let state = self.shared()?;
         checkouts::check_limits(features, wait_ms)?;
         let options = CheckoutOptions { wait_ms, build_date: self.settings.build_date.clone() };
         // The lock keeps the result from being delivered before its recipient is known.
         state.with_open(|open| {
             open.start(state)?;
-            let ticket = open.client.submit(tenant, features, options)?;
+            let ticket = open.client.submit(tenant, features, options, is_optional)?;
             open.checkouts.insert(ticket, recipient);
             Ok(ticket)
         })?
     }
 
-    pub(crate) fn state(&self) -> Result<&Arc<EmbeddedClientState>, SdkError> {
+    pub(crate) fn shared(&self) -> Result<&Arc<EmbeddedClientState>, SdkError> {
         self.state.get_or_replace(|inherited| {
             if inherited.is_used.load(Ordering::Relaxed) {
                 return Err(SdkError::Forked);
@@ -279,6 +306,11 @@ impl EmbeddedClientState {
         };
         if let Some([major, minor, patch]) = engine_version {
             client.set_engine_version(major, minor, patch);
+        }
+        if let Some(folder) = &settings.state_dir {
+            client
+                .set_state_dir(folder)
+                .map_err(|error| SdkError::Invalid(format!("state_dir: {error}")))?;
         }
         let open = OpenClient {
             client,
@@ -328,18 +360,34 @@ impl OpenClient {
         pending
     }
 
-    /// Like [`Self::spawn_with_timeout`], but a client that was never started stays so. It has
-    /// nothing to count or to flush, so its answer is the default.
+    fn with_time_to_save(&self, timeout: Duration) -> Duration {
+        // The table never shrinks, so this also counts the licenses that were just checked in.
+        let licenses = self.guards.capacity().try_into().unwrap_or(u32::MAX);
+        timeout.saturating_add(SAVE_TIMEOUT + SAVE_TIMEOUT_PER_LICENSE * licenses)
+    }
+
+    /// Runs `work`, which ends by itself within `limit`, on the I/O thread.
+    fn spawn<T: Send + 'static>(
+        &self,
+        limit: Duration,
+        work: impl Future<Output = Result<T, SdkError>> + Send + 'static,
+    ) -> PendingResult<T> {
+        let (sender, pending) = PendingResult::channel(limit);
+        self.runtime.spawn(async move { drop(sender.send(work.await)) });
+        pending
+    }
+
+    /// Like [`Self::spawn`], but a client that was never started stays so. It has nothing to count or to flush, so
+    /// its answer is the default.
     fn ask<T: Default + Send + 'static>(
         &self,
         limit: Duration,
-        description: &'static str,
         work: impl Future<Output = Result<T, SdkError>> + Send + 'static,
     ) -> PendingResult<T> {
         if self.thread.is_none() {
             return PendingResult::ready(T::default());
         }
-        self.spawn_with_timeout(limit, description, work, || ())
+        self.spawn(limit, work)
     }
 
     /// Starts the I/O thread, unless it runs already.
@@ -364,8 +412,8 @@ impl OpenClient {
     /// Flushes for at most `timeout`, and ends the I/O thread.
     fn stop(mut self, timeout: Duration) -> Result<(), SdkError> {
         let Some(IoThread { handle, stop }) = self.thread.take() else { return Ok(()) };
-        let work = drain_and_flush(self.client.clone());
-        let flushed = self.spawn_with_timeout(timeout, FLUSH_DESCRIPTION, work, || ()).wait();
+        let work = drain_and_flush(self.client.clone(), timeout);
+        let flushed = self.spawn(self.with_time_to_save(timeout), work).wait();
         // This leaves the runtime to the thread, which closes the connections when it ends.
         drop(self);
         drop(stop);
@@ -377,22 +425,15 @@ impl OpenClient {
     }
 }
 
-const FLUSH_DESCRIPTION: &str = "all check-ins and reports of work";
-
-async fn flush(client: Client) -> Result<(), SdkError> {
-    let text =
-        "a report of work was refused, or not confirmed for 30 s: the vendor's bill may lack it";
-    if client.try_flush().await { Ok(()) } else { Err(SdkError::Unavailable(text.to_owned())) }
-}
-
 /// Flushes until no checkout is in flight or active, or until `CHECKOUT_DRAIN_TIMEOUT` has passed.
 /// A checkout that is granted during `close` is checked in at once, and needs another flush.
-async fn drain_and_flush(client: Client) -> Result<(), SdkError> {
+async fn drain_and_flush(client: Client, timeout: Duration) -> Result<(), SdkError> {
     let started_at = Instant::now();
     loop {
         let status = client.status().await;
-        flush(client.clone()).await?;
-        if status.asking + status.active == 0 || started_at.elapsed() >= CHECKOUT_DRAIN_TIMEOUT {
+        client.flush_within(timeout.saturating_sub(started_at.elapsed())).await?;
+        let is_over = started_at.elapsed() >= CHECKOUT_DRAIN_TIMEOUT.min(timeout);
+        if status.asking + status.active == 0 || is_over {
             return Ok(());
         }
         sleep(CHECKOUT_DRAIN_POLL_INTERVAL).await;

@@ -1,13 +1,13 @@
 //! The single error type of the embedded SDK, and the conversions from the errors of
 //! `leasehold-client`. The C and Python wrappers translate it into status codes and exceptions.
 
-use leasehold_client::{CheckError, CheckinError, CheckoutError, Denial};
+use leasehold_client::{CheckError, CheckinError, CheckoutError, Denial, FlushError};
 
 /// Why an operation failed. Each variant maps to a status code in C and an exception in Python.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SdkError {
     /// A node rejected the request, with a reason.
-    #[error("denied: {0}")]
+    #[error("denied ({}): {}", .0.reason_name(), .0)]
     Denied(Denial),
     /// No node answered in time.
     #[error("{0}")]
@@ -60,6 +60,16 @@ impl From<CheckinError> for SdkError {
             CheckinError::Denied(denial) => Self::Denied(denial),
             CheckinError::Unavailable { .. } => Self::Unavailable(error.to_string()),
             CheckinError::Stopped => Self::Closed,
+        }
+    }
+}
+
+impl From<FlushError> for SdkError {
+    fn from(error: FlushError) -> Self {
+        if error == FlushError::Stopped {
+            Self::Closed
+        } else {
+            Self::Unavailable(error.to_string())
         }
     }
 }

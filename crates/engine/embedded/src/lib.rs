@@ -27,24 +27,19 @@ mod process;
 mod settings;
 mod sigterm;
 
+pub use checkouts::CheckoutRequest;
 pub use client::EmbeddedClient;
 pub use error::SdkError;
 pub use events::{ClientEvent, EventQueue, Severity};
 pub use leasehold_client::{
-    CheckoutTicket, ClientStatus, ClusterCheck, Deadlines, Denial, Endpoint, PolicyRule, Reason,
-    Usage,
+    CheckoutTicket, ClientState, ClientStatus, ClusterCheck, Deadlines, Denial, Endpoint,
+    PolicyRule, Reason, SiteCheck, Usage,
 };
 pub use license::License;
 pub use pending::PendingResult;
 pub use process::{ProcessLocal, locked, spawn_without_signals};
 pub use settings::ClientSettings;
 pub use sigterm::{close_at_sigterm, intercept_sigterm, park_if_terminating};
-
-/// The name of a denial reason as the documentation spells it, such as `EXHAUSTED`.
-#[must_use]
-pub fn reason_name(reason: Reason) -> &'static str {
-    reason.as_str_name().trim_start_matches("REASON_")
-}
 
 /// The name of a rule of the policy as the SDKs spell it, such as `CAP_REACHED`.
 #[must_use]

@@ -14,6 +14,10 @@ use crate::SdkError;
 /// See [`ClientConfig`] for the meaning of the fields.
 #[derive(Clone)]
 pub struct ClientSettings {
+    /// The folder from the operators. It supplies the nodes and the TLS files, unless these are given.
+    pub folder: Option<PathBuf>,
+    /// See [`leasehold_client::Client::set_state_dir`].
+    pub state_dir: Option<PathBuf>,
     pub nodes: Vec<Endpoint>,
     pub learns_nodes: bool,
     pub site: String,
@@ -39,6 +43,8 @@ pub struct ClientSettings {
 impl Default for ClientSettings {
     fn default() -> Self {
         Self {
+            folder: None,
+            state_dir: None,
             nodes: Vec::new(),
             learns_nodes: true,
             site: String::new(),
@@ -61,6 +67,7 @@ impl Default for ClientSettings {
 impl fmt::Debug for ClientSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ClientSettings")
+            .field("state_dir", &self.state_dir)
             .field("nodes", &self.nodes)
             .field("learns_nodes", &self.learns_nodes)
             .field("site", &self.site)
@@ -74,6 +81,33 @@ impl fmt::Debug for ClientSettings {
 }
 
 impl ClientSettings {
+    /// The same settings, with what the folder adds.
+    pub(crate) fn with_folder(mut self) -> Result<Self, SdkError> {
+        let Some(folder) = self.folder.take() else { return Ok(self) };
+        let config = ClientConfig::from_folder(&folder, &self.site);
+        let ClientConfig { endpoints, security, .. } =
+            config.map_err(|error| SdkError::Invalid(error.to_string()))?;
+        if self.nodes.is_empty() {
+            if endpoints.is_empty() {
+                return Err(SdkError::Invalid(format!(
+                    "the folder {} names no node: ask for one from `leasehold certs issue --host`, or name a node",
+                    folder.display()
+                )));
+            }
+            self.nodes = endpoints;
+        }
+        if let Security::Tls(files) = security
+            && self.ca.is_none()
+            && self.ca_pem.is_none()
+        {
+            self.ca = Some(files.ca);
+            if self.certificate.is_none() && self.certificate_pem.is_none() {
+                (self.certificate, self.key) = files.identity.unzip();
+            }
+        }
+        Ok(self)
+    }
+
     /// All settings except those of [`Self::tls`].
     pub(crate) fn config(&self) -> Result<ClientConfig, SdkError> {
         if self.nodes.is_empty() {
@@ -115,7 +149,12 @@ impl ClientSettings {
     /// The same settings for a forked child, which may change its working directory.
     pub(crate) fn with_absolute_paths(&self) -> Self {
         let mut settings = self.clone();
-        for path in [&mut settings.ca, &mut settings.certificate, &mut settings.key] {
+        for path in [
+            &mut settings.ca,
+            &mut settings.certificate,
+            &mut settings.key,
+            &mut settings.state_dir,
+        ] {
             *path = path.take().map(|path| std::path::absolute(&path).unwrap_or(path));
         }
         settings

@@ -149,6 +149,9 @@ fn caller_cell(row: &v1::DeniedCheckout) -> Cell {
     if row.caller() == DeniedCaller::GotItLater {
         return format!("got it {} later", format_duration(row.got_it_after_ms)).into();
     }
+    if row.is_optional {
+        return "had a fallback".into();
+    }
     if is_intended_denial(row) {
         return "denied by policy".into();
     }
@@ -167,8 +170,10 @@ pub struct DenialTotals {
     /// Callers of which the nodes can't tell whether they got a license.
     pub unknown: u64,
     /// Callers that a full cap or a reservation has denied, and that got no license later. Like
-    /// `evicted` and `abandoned`, they are in no other sum.
+    /// the next three, they are in no other sum.
     pub denied_by_policy: u64,
+    /// Checkouts for which the engine had a fallback.
+    pub optional: u64,
     pub evicted: u64,
     pub abandoned: u64,
     /// Whether older rows may be missing, because a list has reached its limit.
@@ -180,9 +185,10 @@ impl DenialTotals {
     #[must_use]
     pub fn new(response: &v1::ListDenialsResponse, limit: u32) -> Self {
         const ROWS_KEPT_BY_A_NODE: u32 = 1_000;
-        let (by_policy, others): (Vec<&v1::DeniedCheckout>, Vec<_>) = response
-            .denials
-            .iter()
+        let (optional, needed): (Vec<_>, Vec<_>) =
+            response.denials.iter().partition(|row| row.is_optional);
+        let (by_policy, others): (Vec<&v1::DeniedCheckout>, Vec<_>) = needed
+            .into_iter()
             .partition(|row| is_intended_denial(row) && row.caller() != DeniedCaller::GotItLater);
         let evicted =
             response.lost_calls.iter().filter(|row| is_intended_denial(row)).count() as u64;
@@ -213,13 +219,14 @@ impl DenialTotals {
             undecided,
             unknown,
             denied_by_policy: by_policy.len() as u64,
+            optional: optional.len() as u64,
             evicted,
             abandoned,
             is_cut: longest >= limit.min(ROWS_KEPT_BY_A_NODE) as usize,
         }
     }
 
-    /// The sums with their labels. Those of the policy and of abandoned checkouts are left out if they are 0.
+    /// The sums with their labels. The rare ones are left out if they are 0.
     #[must_use]
     pub fn labeled(&self) -> Vec<(&'static str, CallCount)> {
         let exact = |count| CallCount { count, is_exact: true };
@@ -232,6 +239,7 @@ impl DenialTotals {
         ];
         let rare = [
             ("Denied by policy", exact(self.denied_by_policy)),
+            ("Had a fallback", exact(self.optional)),
             ("Evicted", exact(self.evicted)),
             ("Abandoned", exact(self.abandoned)),
         ];

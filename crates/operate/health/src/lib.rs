@@ -25,7 +25,7 @@ pub use availability::FeatureAvailability;
 pub use flows::CheckoutFlows;
 pub use incidents::{Incident, Subject, covers_site};
 pub use leasehold_wire::v1::WarningKind as Kind;
-pub use outlook::{Harm, stop_verdict};
+pub use outlook::{Harm, UNCHECKED_REACH_NOTE, stop_verdict};
 pub use overview::ClusterOverview;
 pub use problem::{Grade, NextStep, Problem};
 pub use rules::{

@@ -8,6 +8,9 @@ use leasehold_wire::v1;
 
 use crate::{Grade, Verdict};
 
+/// What no node knows, because an engine talks to only one of them.
+pub const UNCHECKED_REACH_NOTE: &str = "Not checked: whether engines reach the other sites. Run `leasehold health --all-sites` on their machines.";
+
 /// What callers would suffer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Harm {

@@ -40,3 +40,4 @@ pub use node::{
     Node, RunError, StartError, StartOptions, StatedOrigin, check_files, check_restore,
     restore_backup, serve_as_removed,
 };
+pub use service_manager::notify_address;

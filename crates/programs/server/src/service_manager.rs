@@ -86,13 +86,20 @@ impl ServiceManager {
     }
 }
 
+/// The address in `NOTIFY_SOCKET`, which is a path, or `@` and a name in the abstract namespace.
+///
+/// # Errors
+/// If it is too long.
+pub fn notify_address(name: &OsStr) -> io::Result<SocketAddr> {
+    match name.as_bytes().strip_prefix(b"@") {
+        Some(name) => SocketAddr::from_abstract_name(name),
+        None => SocketAddr::from_pathname(name),
+    }
+}
+
 impl NotifySocket {
-    /// `name` is a path, or `@` and a name in the abstract namespace.
     fn open(name: &OsStr) -> io::Result<Self> {
-        let address = match name.as_bytes().strip_prefix(b"@") {
-            Some(name) => SocketAddr::from_abstract_name(name)?,
-            None => SocketAddr::from_pathname(name)?,
-        };
+        let address = notify_address(name)?;
         let socket = UnixDatagram::unbound()?;
         socket.set_nonblocking(true)?;
         Ok(Self { socket, address })

@@ -165,6 +165,7 @@ impl Observations {
             is_below_limit: false,
             cause: None,
             is_abandoned: false,
+            is_optional: false,
             silent_process: None,
         }
     }

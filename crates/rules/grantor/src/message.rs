@@ -28,6 +28,8 @@ pub struct CheckoutItem {
     pub engine_build: Option<Date>,
     /// Whose call it is. `None`, or a name that the policy lacks: that of the client's default tenant.
     pub tenant: Option<TenantName>,
+    /// The engine has a fallback, so a denial harms no caller.
+    pub is_optional: bool,
 }
 
 /// The times in use that a renewal or check-in states.

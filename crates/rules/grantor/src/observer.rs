@@ -105,11 +105,13 @@ impl Grantor {
             }
             ReportedFailure::Omitted => self.observed.mark_counts_uncertain(now.steady),
             ReportedFailure::Malformed { request } => {
+                let is_optional = false;
                 self.record_denial(
                     now,
                     engine,
                     request,
                     Vec::new(),
+                    is_optional,
                     &DenialKind::BadRequest.into(),
                 );
             }
@@ -289,6 +291,7 @@ impl Grantor {
         engine: EngineSlot,
         request: RequestId,
         lines: Vec<FeatureUnits>,
+        is_optional: bool,
         denial: &Denial,
     ) {
         let known_lines =
@@ -315,6 +318,7 @@ impl Grantor {
             tenant: denial.tenant,
             rule: denial.rule,
             cause: denial.cause,
+            is_optional,
             is_below_limit: denial.rule.is_some()
                 && (denial.is_by_failure() || self.catalog.is_all_reserved(denial)),
             ..self.observed.new_call(now, CallFailure::Denied, key, engine, lines)

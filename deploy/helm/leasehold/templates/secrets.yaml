@@ -51,6 +51,14 @@ data: {{- toYaml $data | nindent 2 }}
   {{- $issued := genSignedCert (printf "leasehold://role/%s/%s" $role $client) nil nil 10950 $ca }}
   {{- $data = dict "tls.crt" (b64enc $issued.Cert) "tls.key" (b64enc $issued.Key) }}
 {{- end }}
+{{- if eq $client "engine" }}
+  {{- /* With this, the mounted Secret is an engine's folder. */}}
+  {{- $sites := "" }}
+  {{- range include "leasehold.nodes" $ | fromJsonArray }}
+    {{- $sites = printf "%s\"%s:7400\" = \"%s\"\n" $sites (.externalHost | default .host) .site }}
+  {{- end }}
+  {{- $_ := set $data "nodes.toml" (b64enc $sites) }}
+{{- end }}
 ---
 apiVersion: v1
 kind: Secret

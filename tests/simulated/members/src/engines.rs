@@ -247,6 +247,7 @@ impl FleetEngine {
                 lines: vec![FeatureUnits { feature: parse(FEATURE), units }],
                 wait_ms: 0,
                 engine_build: None,
+                is_optional: false,
                 tenant: None,
                 engine: EngineSlot::default(),
             };

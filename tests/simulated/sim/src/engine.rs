@@ -289,6 +289,7 @@ impl SimWorld {
             lines,
             wait_ms,
             engine_build,
+            is_optional: false,
             tenant,
             engine: EngineSlot::default(),
         };

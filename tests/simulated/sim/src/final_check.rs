@@ -273,6 +273,7 @@ impl SimWorld {
             lines,
             wait_ms: WAIT_MS,
             engine_build: None,
+            is_optional: false,
             tenant: self.tenants.is_enabled.then(|| parse(tenant)),
             engine: EngineSlot::default(),
         }

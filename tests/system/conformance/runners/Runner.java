@@ -2,6 +2,7 @@ import java.io.BufferedReader;
 import java.io.InputStreamReader;
 import java.nio.charset.StandardCharsets;
 import java.nio.file.Files;
+import java.nio.file.Path;
 import java.nio.file.Paths;
 import java.time.Duration;
 import java.util.ArrayList;
@@ -14,12 +15,14 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.FutureTask;
+import java.util.stream.Collectors;
 import leasehold.sdk.Client;
 import leasehold.sdk.ClusterCheck;
 import leasehold.sdk.Counts;
 import leasehold.sdk.DeniedException;
 import leasehold.sdk.LeaseholdException;
 import leasehold.sdk.License;
+import leasehold.sdk.State;
 
 /** The runner of the SDK for Java. ../README.md lists the commands. */
 public final class Runner {
@@ -77,7 +80,19 @@ public final class Runner {
                 }
                 break;
             case "open": open(words); break;
+            case "open-folder": openFolder(words); break;
             case "check": return check();
+            case "sites":
+                return client.checkSites()
+                        .stream()
+                        .map(site -> site.site + " " + site.reach)
+                        .collect(Collectors.joining(" "));
+            case "state":
+                State state = client.state();
+                return String.format("%s %s %d %d %d", state.node, state.site, state.grants,
+                        state.denials, state.lapses);
+            case "optional":
+                return keep(name, client.checkoutOptional(null, units(words[2]), Duration.ZERO));
             case "checkout":
                 return keep(name, client.checkoutFor(tenant, units(words[2]), Duration.ZERO));
             case "start":
@@ -100,7 +115,9 @@ public final class Runner {
                 Counts it = client.counts();
                 return it.asking + " " + it.valid + " " + it.lapsed + " " + it.ending;
             case "flush": client.flush(WAIT); break;
-            case "close": client.close(WAIT); break;
+            case "close":
+                client.close(name.isEmpty() ? WAIT : Duration.ofMillis(Long.parseLong(name)));
+                break;
             case "crowd": crowd(Integer.parseInt(words[1]), 1); break;
             case "fork": new ProcessBuilder("true").start().waitFor(); break;
             case "time-calls":
@@ -128,6 +145,15 @@ public final class Runner {
         }
         vendorKeys.forEach(builder::vendorKey);
         client = builder.open();
+    }
+
+    private void openFolder(String[] words) {
+        Path folder = Paths.get(words[1]);
+        client = words.length > 3 ? Client.builder()
+                                            .folder(folder, words[2])
+                                            .stateDir(Paths.get(words[3]))
+                                            .open()
+                                  : Client.open(folder, words[2]);
     }
 
     private String check() throws LeaseholdException {

@@ -119,19 +119,26 @@ static void trust(char **paths) {
     }
 }
 
+#define IS(command) (strcmp(words[0], command) == 0)
+
 static lh_status open_client(char **words, lh_error *error) {
     lh_client_free(client);
     client = NULL;
     lh_config_free(config);
     config = lh_config_new();
-    for (char *node = words[1], *next; node != NULL; node = next) {
-        next = cut(node, ',');
-        const char *site = cut(node, '@');
-        lh_config_add_node(config, node, site);
+    if (IS("open-folder")) {
+        lh_config_set_folder(config, words[1], words[2]);
+        lh_config_set_state_dir(config, words[3]);
+    } else {
+        for (char *node = words[1], *next; node != NULL; node = next) {
+            next = cut(node, ',');
+            const char *site = cut(node, '@');
+            lh_config_add_node(config, node, site);
+        }
+        lh_config_set_site(config, words[2]);
+        lh_config_set_deadlines(config, 0, atoi(words[3]), atoi(words[4]));
+        if (words[5] != NULL) lh_config_set_tls(config, words[5], words[6], words[7], NULL);
     }
-    lh_config_set_site(config, words[2]);
-    lh_config_set_deadlines(config, 0, atoi(words[3]), atoi(words[4]));
-    if (words[5] != NULL) lh_config_set_tls(config, words[5], words[6], words[7], NULL);
     for (int at = 0; at < vendor_key_count; at++) {
         lh_config_add_vendor_key(config, vendor_keys[at].bytes, vendor_keys[at].size);
     }
@@ -155,14 +162,34 @@ static void print_check(void) {
     lh_check_free(it);
 }
 
-static lh_status check_out(call *it, char *text, const char *tenant, bool blocks, lh_error *error) {
+static void print_sites(void) {
+    lh_sites *all;
+    lh_error error;
+    if (lh_client_check_sites(client, &all, &error) != LH_OK) {
+        print_failure(&error);
+        return;
+    }
+    for (size_t at = 0; at < all->count; at++) {
+        printf("%s%s %s", at == 0 ? "" : " ", all->sites[at].name, all->sites[at].reach);
+    }
+    puts("");
+    lh_sites_free(all);
+}
+
+static lh_status check_out(call *it, char **words, bool blocks, lh_error *error) {
+    const char *tenant = words[3];
     lh_line lines[6];
     size_t count = 0;
-    for (char *line = text, *next; line != NULL; line = next) {
+    for (char *line = words[2], *next; line != NULL; line = next) {
         next = cut(line, ',');
         lines[count++] = (lh_line){line, atoi(cut(line, '='))};
     }
     it->is_answered = blocks;
+    if (IS("optional")) {
+        return blocks ? lh_checkout_optional(client, NULL, lines, count, 0, &it->license, error)
+                      : lh_checkout_start_optional(client, NULL, lines, count, 0, on_answer, it,
+                                                   &it->ticket, error);
+    }
     if (tenant != NULL) {
         return blocks ? lh_checkout_for(client, tenant, lines, count, 0, &it->license, error)
                       : lh_checkout_start_for(client, tenant, lines, count, 0, on_answer, it,
@@ -231,8 +258,6 @@ static int64_t now_ns(void) {
     return (int64_t)now.tv_sec * 1000000000 + now.tv_nsec;
 }
 
-#define IS(command) (strcmp(words[0], command) == 0)
-
 /* Returns whether the command is one that only asks. */
 static bool print_answer(char **words) {
     if (IS("valid")) {
@@ -250,6 +275,13 @@ static bool print_answer(char **words) {
         puts("");
     } else if (IS("check")) {
         print_check();
+    } else if (IS("sites")) {
+        print_sites();
+    } else if (IS("state")) {
+        lh_state it;
+        assert(lh_client_state(client, &it, NULL) == LH_OK);
+        printf("%s %s %d %d %d\n", it.node, it.site, (int)it.grants, (int)it.denials,
+               (int)it.lapses);
     } else if (IS("counts")) {
         lh_counts it;
         assert(lh_client_counts(client, &it, NULL) == LH_OK);
@@ -271,15 +303,15 @@ static bool print_answer(char **words) {
 
 static lh_status act(char **words, lh_error *error) {
     if (IS("trust")) return trust(words + 1), LH_OK;
-    if (IS("open")) return open_client(words, error);
+    if (IS("open") || IS("open-folder")) return open_client(words, error);
     if (IS("flush")) return lh_client_flush(client, WAIT_MS, error);
-    if (IS("close")) return lh_client_close(client, WAIT_MS, error);
+    if (IS("close")) return lh_client_close(client, words[1] ? atoi(words[1]) : WAIT_MS, error);
     if (IS("crowd")) return crowd(atoi(words[1]), 1), LH_OK;
     call *it = named(words[1]);
-    if (IS("start")) return check_out(it, words[2], words[3], false, error);
+    if (IS("start")) return check_out(it, words, false, error);
     if (IS("answer")) return answer(it, error);
-    if (IS("checkout")) {
-        lh_status status = check_out(it, words[2], words[3], !uses_event_loop, error);
+    if (IS("checkout") || IS("optional")) {
+        lh_status status = check_out(it, words, !uses_event_loop, error);
         return status == LH_OK ? answer(it, error) : status;
     }
     if (IS("report")) {
@@ -305,7 +337,7 @@ int main(int count, char **arguments) {
         lh_error error;
         if (!print_answer(words)) {
             if (act(words, &error) != LH_OK) print_failure(&error);
-            else puts(IS("checkout") || IS("answer") ? "granted" : "ok");
+            else puts(IS("checkout") || IS("optional") || IS("answer") ? "granted" : "ok");
         }
         fflush(stdout);
         if (uses_event_loop) await_command();

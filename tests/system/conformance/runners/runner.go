@@ -56,6 +56,21 @@ func execute(command string, words []string) (any, error) {
 		return "ok", nil
 	case "open":
 		return "ok", open(words)
+	case "open-folder":
+		return "ok", openFolder(words)
+	case "sites":
+		sites, err := client.CheckSites(ctx)
+		var fields []string
+		for _, site := range sites {
+			fields = append(fields, site.Site, site.Reach)
+		}
+		return strings.Join(fields, " "), err
+	case "state":
+		it, err := client.State()
+		return fmt.Sprintf("%s %s %d %d %d", it.Node, it.Site, it.Grants, it.Denials, it.Lapses), err
+	case "optional":
+		start(words, leasehold.Optional())
+		return execute("answer", words)
 	case "check":
 		check, err := client.Check(ctx)
 		vendor := choose(check.IsVendorVerified, "verified", "unverified")
@@ -74,6 +89,10 @@ func execute(command string, words []string) (any, error) {
 	case "flush":
 		return "ok", client.Flush(ctx)
 	case "close":
+		if len(words) > 0 {
+			ctx, cancel = context.WithTimeout(ctx, time.Duration(number(words[0]))*time.Millisecond)
+			defer cancel()
+		}
 		return "ok", client.Shutdown(ctx)
 	case "crowd":
 		return "ok", crowd(ctx, number(words[0]), 1)
@@ -143,13 +162,21 @@ func open(words []string) (err error) {
 	return err
 }
 
-func start(words []string) {
+func openFolder(words []string) (err error) {
+	if len(words) > 2 {
+		client, err = leasehold.Open(leasehold.Config{Folder: words[0], Site: words[1], StateDir: words[2]})
+	} else {
+		client, err = leasehold.OpenFolder(words[0], words[1])
+	}
+	return err
+}
+
+func start(words []string, options ...leasehold.CheckoutOption) {
 	units := leasehold.Units{}
 	for _, line := range strings.Split(words[1], ",") {
 		feature, count, _ := strings.Cut(line, "=")
 		units[feature] = number(count)
 	}
-	var options []leasehold.CheckoutOption
 	if len(words) > 2 {
 		options = append(options, leasehold.WithTenant(words[2]))
 	}
@@ -206,7 +233,7 @@ func describe(err error) string {
 		return "closed"
 	case errors.Is(err, leasehold.ErrInvalid):
 		return "invalid " + err.Error()
-	case errors.Is(err, leasehold.ErrUnavailable):
+	case errors.Is(err, leasehold.ErrUnavailable), errors.Is(err, context.DeadlineExceeded):
 		return "unavailable " + err.Error()
 	case errors.Is(err, leasehold.ErrDenied) && errors.As(err, &denial):
 		return strings.TrimSpace(fmt.Sprintln("denied", denial.Reason,

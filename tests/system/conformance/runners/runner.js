@@ -39,16 +39,21 @@ const commands = {
     nodes = Object.fromEntries(pairs(nodes, '@'));
     client = new Client({ nodes, site, ca, certificate, key, ...deadlines, ...trusted });
   },
+  'open-folder'(folder, site, stateDir) {
+    client = Client.open(folder, site, { stateDir });
+  },
+  sites: async () => (await client.checkSites()).map((it) => `${it.site} ${it.reach}`).join(' '),
+  state: () => Object.values(client.state()).join(' '),
   async check() {
     const it = await client.check();
     const vendor = it.isVendorVerified ? 'verified' : 'unverified';
     const state = it.isProvisional ? 'provisional' : 'current';
     return [it.address, it.clusterId, it.site, vendor, state, ...it.features].join(' ');
   },
-  start(name, lines, tenant) {
+  start(name, lines, tenant, optional) {
     const units = Object.fromEntries(pairs(lines, '=').map(([it, units]) => [it, Number(units)]));
     const controller = new AbortController();
-    const answer = client.checkout(units, { signal: controller.signal, tenant });
+    const answer = client.checkout(units, { signal: controller.signal, tenant, optional });
     answer.catch(() => {});
     started.set(name, { answer, controller });
   },
@@ -61,6 +66,10 @@ const commands = {
   },
   checkout(name, lines, tenant) {
     commands.start(name, lines, tenant);
+    return commands.answer(name);
+  },
+  optional(name, lines) {
+    commands.start(name, lines, null, true);
     return commands.answer(name);
   },
   cancel: (name) => started.get(name).controller.abort(),
@@ -76,7 +85,7 @@ const commands = {
   'checkin-wait': (name) => licenses.get(name).checkinAndWait(60000),
   counts: () => Object.values(client.counts()).join(' '),
   flush: () => client.flush(60000),
-  close: () => client.close(60000),
+  close: (ms = 60000) => client.close(Number(ms)),
   crowd: (callers) => crowd(Number(callers), 1),
   fork: () => void execFileSync('true'),
   'time-calls': (times, callers) => timed(() => crowd(Number(callers), Number(times))),

@@ -30,6 +30,7 @@ class Engine:
 
     def __init__(self, is_async):
         self.is_async = is_async
+        self.kind = leasehold.AsyncClient if is_async else leasehold.Client
         self.started, self.licenses, self.seen = {}, {}, {}
         self.vendor_keys = None
 
@@ -45,8 +46,16 @@ class Engine:
             request_timeout=int(call_ms) / 1000,
             checkout_timeout=int(checkout_ms) / 1000,
         )
-        kind = leasehold.AsyncClient if self.is_async else leasehold.Client
-        self.client = kind(**self.settings)
+        self.client = self.kind(**self.settings)
+
+    def open_folder(self, folder, site, state_dir=None):
+        self.client = self.kind.open(folder, site, state_dir=state_dir)
+
+    async def sites(self):
+        return " ".join(f"{it.site} {it.reach}" for it in await done(self.client.check_sites()))
+
+    def state(self):
+        return " ".join(map(str, self.client.state()))
 
     async def check(self) -> str:
         it = await done(self.client.check())
@@ -54,10 +63,10 @@ class Engine:
         state = "provisional" if it.is_provisional else "current"
         return " ".join([it.address, it.cluster_id, it.site, vendor, state, *it.features])
 
-    def start(self, name, lines, tenant=None):
+    def start(self, name, lines, tenant=None, **options):
         units = {feature: int(units) for feature, units in pairs(lines, "=")}
         checkout = self.client.checkout if self.is_async else self.on_thread
-        self.started[name] = asyncio.ensure_future(checkout(units, tenant=tenant))
+        self.started[name] = asyncio.ensure_future(checkout(units, tenant=tenant, **options))
 
     async def on_thread(self, units, **options):
         """A checkout that blocks can't be canceled, so its caller returns the license."""
@@ -76,6 +85,10 @@ class Engine:
 
     def checkout(self, name, *terms):
         self.start(name, *terms)
+        return self.answer(name)
+
+    def optional(self, name, lines):
+        self.start(name, lines, optional=True)
         return self.answer(name)
 
     def cancel(self, name):
@@ -109,8 +122,8 @@ class Engine:
     def flush(self):
         return self.client.flush(WAIT)
 
-    def close(self):
-        return self.client.close(WAIT)
+    def close(self, ms=WAIT * 1000):
+        return self.client.close(int(ms) / 1000)
 
     async def crowd(self, callers, times=1):
         if self.is_async:

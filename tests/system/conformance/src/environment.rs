@@ -49,7 +49,7 @@ impl ScenarioEnvironment {
     }
 
     /// Replaces `$a` and `$b` by the addresses of the nodes, `$cluster` by their cluster's id,
-    /// `$tls` by the engine's files, and `$keys` by the directory of the vendor's keys.
+    /// `$tls` by the engine's files, `$folder` by their folder, and `$keys` by that of the vendor's keys.
     #[must_use]
     pub fn expand_variables(&self, text: &str) -> String {
         let files = ["ca.pem", "engine.pem", "engine-key.pem"]
@@ -59,6 +59,7 @@ impl ScenarioEnvironment {
             .replace("$b", &b)
             .replace("$tls", &files.join(" "))
             .replace("$cluster", &vendor::CLUSTER.to_string())
+            .replace("$folder", &self.directory.path().display().to_string())
             .replace("$keys", &self.directory.path().display().to_string())
     }
 
@@ -84,10 +85,12 @@ impl ScenarioEnvironment {
             ca.issue(&CertificateSubject { identity: Identity::new(role, "test"), hosts, validity })
         };
         let engine = issue(Role::Engine, Vec::new())?;
+        let [a, b] = self.nodes.each_ref().map(|node| node.address);
         for (name, text) in [
             ("ca.pem", ca.pem()),
             ("engine.pem", engine.certificate),
             ("engine-key.pem", engine.key),
+            ("nodes.toml", format!("'{a}' = 'east'\n'{b}' = 'west'\n")),
         ] {
             std::fs::write(self.path(name), text)?;
         }

@@ -316,6 +316,8 @@ impl Licensing for ScriptedService {
         &self,
         request: Request<v1::CheckoutRequest>,
     ) -> ScriptedResponse<v1::CheckoutResponse> {
+        let optional = request.get_ref().items.iter().filter(|item| item.is_optional).count();
+        self.script.send_modify(|script| script.count("optional-checkouts", optional));
         let answers =
             self.handle_items("checkouts", &request.get_ref().items, |script, cluster, item| {
                 let lifetime = Duration::from_millis(script.lifetime_ms);
@@ -389,7 +391,8 @@ impl Licensing for ScriptedService {
     ) -> ScriptedResponse<v1::ListNodesResponse> {
         self.script.send_modify(|script| script.count("discoveries", 1));
         let nodes = self.script.borrow().listed_nodes.clone();
-        Ok(Response::new(v1::ListNodesResponse { nodes, ..Default::default() }))
+        let cluster_id = vendor::CLUSTER.to_string();
+        Ok(Response::new(v1::ListNodesResponse { nodes, cluster_id, ..Default::default() }))
     }
 }
 

@@ -165,8 +165,13 @@ impl HistoryRecorder {
             {
                 record.tenants.demand_mut(call.tenant, &feature).denied += 1;
             }
-            if is_harmed && let Some(feature) = state.counted_feature(&call, roster) {
-                record.count_call(call.failure, &feature, &call.site);
+            let is_fallback = is_counted && call.is_optional && call.rule.is_none();
+            if (is_harmed || is_fallback)
+                && let Some(feature) = state.counted_feature(&call, roster)
+            {
+                if is_harmed {
+                    record.count_call(call.failure, &feature, &call.site);
+                }
                 let supply = FeatureSupply {
                     bought: roster.bought.get(&feature).copied().unwrap_or(0),
                     recent_peak: (*recent_peaks).get(&feature).copied().unwrap_or(0),

@@ -247,6 +247,7 @@ pub(crate) mod tests {
             is_below_limit: false,
             cause: None,
             is_abandoned: false,
+            is_optional: false,
             silent_process: None,
         }
     }

@@ -49,7 +49,7 @@ enum JournalRequest {
     Snapshot { reply: ReplyTo<Journal> },
     ReadBatch { index: usize, reply: ReplyTo<Option<Journal>> },
     Flush { reply: ReplyTo<()> },
-    StoreReport { report: EngineReport, reply: ReplyTo<Option<usize>> },
+    StoreReport { report: EngineReport, has_more: bool, reply: ReplyTo<Option<usize>> },
 }
 
 #[derive(Clone, Debug)]
@@ -66,13 +66,19 @@ impl JournalHandle {
         self.0.ask(REQUEST_TIMEOUT, |reply| JournalRequest::Snapshot { reply }).await.ok()
     }
 
-    /// Stores an engine's report for the ledger. Waits until the report is on disk, and then
-    /// returns the number of queued reports. `None`: the queue is full.
+    /// Stores an engine's report for the ledger. Waits until it is on disk, and returns the number of queued reports.
+    /// `None`: the queue is full. If the engine `has_more`, its next report waits for this answer.
     ///
     /// # Errors
     /// Overloaded, stopped, or the report could not be saved in time.
-    pub async fn store_report(&self, report: EngineReport) -> Result<Option<usize>, AskError> {
-        self.0.ask(REQUEST_TIMEOUT, |reply| JournalRequest::StoreReport { report, reply }).await
+    pub async fn store_report(
+        &self,
+        report: EngineReport,
+        has_more: bool,
+    ) -> Result<Option<usize>, AskError> {
+        self.0
+            .ask(REQUEST_TIMEOUT, |reply| JournalRequest::StoreReport { report, has_more, reply })
+            .await
     }
 
     /// Sends all counted usage to the ledger now, and waits briefly until it is in the totals.
@@ -100,6 +106,8 @@ pub struct JournalTask {
     file: JournalFile,
     /// The last attempt to save the journal has failed.
     has_save_failed: bool,
+    /// A report was saved at once since the last tick.
+    has_saved_early: bool,
     /// When to use the spool again after a failure.
     spool_retry_at: Option<Instant>,
     /// The proposal in flight. There is at most one, and the oldest usage goes first.
@@ -158,6 +166,7 @@ impl JournalTask {
             journal: None,
             file: JournalFile::CURRENT,
             has_save_failed: false,
+            has_saved_early: false,
             spool_retry_at: None,
             aggregations: JoinSet::new(),
             next_aggregation_at: Instant::now(),
@@ -190,7 +199,10 @@ impl JournalTask {
                 }
                 Some(result) = self.aggregations.join_next() => self.on_aggregation_result(result?),
                 Some(request) = self.inbox.next() => self.handle(request).await?,
-                _ = ticks.tick() => self.save_new_counts().await?,
+                _ = ticks.tick() => {
+                    self.has_saved_early = false;
+                    self.save_new_counts().await?;
+                }
             }
             self.rebalance_spool().await?;
             self.aggregate_if_due().await?;
@@ -225,7 +237,7 @@ impl JournalTask {
 
     async fn handle(&mut self, request: JournalRequest) -> Result<(), BoxError> {
         match request {
-            JournalRequest::StoreReport { report, reply } => {
+            JournalRequest::StoreReport { report, has_more, reply } => {
                 match self.journal().add_report(report.clone()) {
                     AddReportOutcome::Added => {
                         record_usage_metrics(&report.counted);
@@ -241,8 +253,12 @@ impl JournalTask {
                     self.next_aggregation_at =
                         self.next_aggregation_at.min(Instant::now() + RETRY_DELAY);
                 }
-                // The next tick saves all reports that have arrived since the last one.
                 self.report_waiters.push(reply);
+                // Otherwise the next tick saves all reports that have arrived since the last one.
+                let has_saved_early = std::mem::replace(&mut self.has_saved_early, true);
+                if (has_more || !has_saved_early) && !self.has_save_failed {
+                    self.save().await?;
+                }
             }
             JournalRequest::Snapshot { reply } => {
                 self.save_new_counts().await?;

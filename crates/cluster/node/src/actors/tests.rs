@@ -254,6 +254,7 @@ async fn what_a_node_has_counted_is_on_its_disk_after_200_ms() {
         lines: vec![FeatureUnits { feature: "cpa".parse().unwrap(), units: 1 }],
         wait_ms: 2_000,
         engine_build: None,
+        is_optional: false,
         tenant: None,
         engine: EngineSlot::default(),
     };

@@ -142,6 +142,7 @@ fn wire_call(call: &CallRecord, tenant: String, undecided_from_ms: i64) -> v1::D
         rejection: String::new(),
         is_below_limit: call.is_below_limit,
         is_abandoned: call.is_abandoned,
+        is_optional: call.is_optional,
         cause: wire_cause(call.reason, call.cause).into(),
     }
 }

@@ -168,7 +168,7 @@ impl ClientMachine {
             self.check_in_expired_checkout(now_ms, key, rpc.node);
             self.note_kept_receipt(key, &granted.receipt);
             self.become_held(now_ms, rpc, key, granted.receipt.into(), valid_until_ms);
-            self.reports.expect_usage();
+            self.expect_usage(key);
         } else if !self.may_be_held_license(key, &granted.receipt) {
             self.check_in_orphan(now_ms, granted.receipt.into(), rpc.node);
             self.on_late_grant(now_ms, key, is_awaited);

@@ -39,7 +39,7 @@ impl ClientMachine {
             self.failures.add_given_up(
                 now_ms,
                 asking,
-                &session.terms.lines,
+                &session.terms,
                 session.in_flight_rpc.is_some(),
             );
             let error = match asking.last_denial.take() {
@@ -170,7 +170,7 @@ impl ClientMachine {
             self.failures.add_given_up(
                 asking.next_try_ms.min(asking.deadline_ms),
                 asking,
-                &session.terms.lines,
+                &session.terms,
                 session.in_flight_rpc.is_some(),
             );
         }
@@ -237,6 +237,8 @@ fn checkout_item(session: &Session, request_id: [u8; 16], wait_ms: u64) -> v1::C
         wait_ms,
         engine_build_date: session.terms.build_date.clone(),
         tenant: session.terms.tenant.clone(),
+        // After a lapse, the call depends on these units.
+        is_optional: session.terms.is_optional && matches!(session.stage, SessionStage::Asking(_)),
         ..v1::CheckoutItem::default()
     }
 }

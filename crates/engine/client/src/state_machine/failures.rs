@@ -5,11 +5,11 @@
 use std::collections::VecDeque;
 
 use leasehold_types::limits::ITEMS_PER_REQUEST_MAX;
-use leasehold_wire::v1::{CheckoutLine, EngineFailure, Reason};
+use leasehold_wire::v1::{EngineFailure, Reason};
 
-use super::ClientMachine;
 use super::session::AskingStage;
 use super::verdict::{self, CheckoutVerdict};
+use super::{CheckoutTerms, ClientMachine};
 use crate::router::NodeIndex;
 
 /// A failure takes about 300 bytes.
@@ -69,26 +69,23 @@ impl ClientMachine {
 }
 
 impl FailureOutbox {
-    /// Records a checkout that ends without a license, unless a node's denial says that already.
+    /// Records a checkout that ends without a license, unless it is optional, or a node's denial says that already.
     /// A request in flight may still be granted, which the nodes would take for a served caller.
     pub(super) fn add_given_up(
         &mut self,
         now_ms: u64,
         asking: &AskingStage,
-        lines: &[CheckoutLine],
+        terms: &CheckoutTerms,
         is_in_flight: bool,
     ) {
         let reason = asking.last_denial.as_ref().map(|denial| denial.reason);
-        if !is_in_flight
-            && reason.is_some_and(|reason| {
-                verdict::for_checkout(reason) == CheckoutVerdict::DeniedEverywhere
-            })
-        {
+        let is_final = |reason| verdict::for_checkout(reason) == CheckoutVerdict::DeniedEverywhere;
+        if terms.is_optional || (!is_in_flight && reason.is_some_and(is_final)) {
             return;
         }
         let failure = EngineFailure {
             request_id: asking.request_id.to_vec().into(),
-            lines: lines.to_vec(),
+            lines: terms.lines.to_vec(),
             reason: reason.unwrap_or(Reason::Unspecified).into(),
             ..EngineFailure::default()
         };

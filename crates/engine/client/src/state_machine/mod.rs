@@ -73,6 +73,7 @@ pub(crate) use flush::FlushBarrier;
 use leasehold_wire::v1;
 pub use reports::ReportAnswer;
 use reports::ReportOutbox;
+pub(crate) use reports::{FLUSH_TIMEOUT_MS, HandedOverReport};
 use sending::RenewalBatches;
 pub use session::CheckoutTerms;
 use session::{AskingStage, EndingStage, Hedge, LapsedStage, Session, SessionStage};
@@ -84,6 +85,8 @@ pub use crate::usage::Unreported;
 
 /// The number of a session within its client. The session's guard has the same number.
 pub type CheckoutKey = u64;
+/// The number of a cluster within its client. It is 0, unless the client's addresses have led to several.
+pub(crate) type ClusterIndex = usize;
 /// The number of a gRPC request within its client.
 pub type RpcId = u64;
 
@@ -111,6 +114,8 @@ pub enum RpcItems {
         items: Vec<v1::ReportItem>,
         /// The age of the oldest usage in this report.
         age_ms: u64,
+        /// Only in a retry.
+        first_attempt_clock_ms: Option<u64>,
     },
 }
 

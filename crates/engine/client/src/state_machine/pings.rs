@@ -5,6 +5,16 @@ use super::{CheckoutKey, ClientMachine, NodeLink, RpcItems};
 use crate::router::{NodeIndex, NodeState, Router};
 
 impl ClientMachine {
+    /// Makes a configured node one of the engine's own site, which the cluster has said.
+    pub(crate) fn prefer_node(&mut self, node: NodeIndex) {
+        self.router.prefer(node);
+    }
+
+    /// Why the node is down.
+    pub(crate) fn failure_of(&self, node: NodeIndex) -> Option<&str> {
+        self.links[node].last_failure.as_deref()
+    }
+
     pub(crate) fn router(&self) -> &Router {
         &self.router
     }

@@ -13,14 +13,17 @@
 //! A *session* is the client's state for one checkout. Each item of a report names its checkout by
 //! the *receipt*, the opaque token that the node returned with the grant. In addition to counts, an
 //! item has the *overrun*: how long the application kept using an expired license.
+//!
+//! The outbox serves the cluster in use. It *hands over* to the [backlog](crate::backlog) the work for any other
+//! cluster, and all work when that is to be saved.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use leasehold_types::limits::ITEMS_PER_REQUEST_MAX;
 use leasehold_wire::v1::{FeatureUsage, ReportItem, ReportResponse, UncountedWork};
 
 use super::session::{HeldStage, LapsedStage, Session, SessionStage};
-use super::{ClientMachine, ClientNotice, RpcId, RpcItems};
+use super::{CheckoutKey, ClientMachine, ClientNotice, ClusterIndex, RpcId, RpcItems};
 use crate::router::RouteDecision;
 
 /// The answer to a report.
@@ -33,11 +36,28 @@ pub enum ReportAnswer {
     },
 }
 
+/// A numbered report that the outbox no longer sends.
+#[derive(Debug)]
+pub(crate) struct HandedOverReport {
+    pub(crate) cluster: ClusterIndex,
+    pub(crate) number: u64,
+    pub(crate) items: Vec<ReportItem>,
+    pub(crate) oldest_usage_ms: u64,
+    pub(crate) first_attempt_clock_ms: u64,
+}
+
 /// The usage that no node has acknowledged yet.
 #[derive(Debug, Default)]
 pub(super) struct ReportOutbox {
+    /// The cluster in use.
+    cluster: ClusterIndex,
+    /// The last value that the client has seen of each cluster's clock.
+    clocks_ms: BTreeMap<ClusterIndex, u64>,
     /// Usage that was collected from sessions, and is not in a report yet.
-    pending_items: Vec<ReportItem>,
+    pending_items: VecDeque<ReportItem>,
+    /// The same for the receipts of other clusters.
+    other_items: BTreeMap<ClusterIndex, Vec<ReportItem>>,
+    handed_over: Vec<HandedOverReport>,
     /// The last time at which all collected usage had been put into reports. Any usage that still
     /// waits for a report happened later. The next report's age is computed from this time.
     oldest_usage_ms: u64,
@@ -45,7 +65,7 @@ pub(super) struct ReportOutbox {
     /// When the usage of running checkouts was last collected.
     collected_ms: u64,
     last_number: u64,
-    /// How many items nodes have answered. Items are sent in their order.
+    /// How many items nodes have answered, or the backlog has taken. Items are sent in their order.
     answered_items: u64,
     /// Until this many are answered, items go out without a pause: a flush waits for them, or they
     /// had no room in a report.
@@ -67,6 +87,8 @@ struct UnacknowledgedReport {
     created_ms: u64,
     next_try_ms: u64,
     in_flight_rpc: Option<RpcId>,
+    /// The cluster's clock before the first attempt, once there was one.
+    first_attempt_clock_ms: Option<u64>,
     /// The report is not the periodic one.
     is_early: bool,
 }
@@ -80,7 +102,7 @@ const EARLY_REPORT_INTERVAL_MS: u64 = 1_000;
 /// overloaded.
 const REPORT_RETRY_DELAY_MS: u64 = 500;
 /// How long `Client::flush` and the client's shutdown wait for a node to acknowledge a report.
-const FLUSH_TIMEOUT_MS: u64 = 30_000;
+pub(crate) const FLUSH_TIMEOUT_MS: u64 = 30_000;
 
 impl ClientMachine {
     /// Starts a report if one is due, and sends the unacknowledged report unless it is in flight or
@@ -96,6 +118,7 @@ impl ClientMachine {
         {
             self.reports.start_next_report(now_ms, true);
         }
+        let clock_ms = self.reports.clock_ms(self.reports.cluster);
         let Some(report) = &mut self.reports.unacknowledged else { return };
         if report.in_flight_rpc.is_some() || report.next_try_ms > now_ms {
             return;
@@ -113,7 +136,9 @@ impl ClientMachine {
                     number: report.number,
                     items: report.items.clone(),
                     age_ms: now_ms - report.oldest_usage_ms,
+                    first_attempt_clock_ms: report.first_attempt_clock_ms,
                 };
+                report.first_attempt_clock_ms.get_or_insert(clock_ms);
                 self.queue_rpc(now_ms, node, self.timeouts.call_ms, items);
             }
         }
@@ -133,7 +158,53 @@ impl ClientMachine {
                 self.reports.add_session_usage(&receipt, session);
             }
         }
+        self.reports.hand_over_other_items();
         has_running_checkouts
+    }
+
+    /// Enables the report timer, because the session's new license may produce usage.
+    pub(super) fn expect_usage(&mut self, key: CheckoutKey) {
+        self.reports.may_have_usage = true;
+        if let Some(session) = self.sessions.get_mut(&key) {
+            session.cluster = self.reports.cluster;
+        }
+    }
+
+    /// Names the cluster in use, and the last value that the client has seen of its clock.
+    pub(crate) fn set_cluster(&mut self, now_ms: u64, cluster: ClusterIndex, clock_ms: u64) {
+        if cluster != self.reports.cluster {
+            self.hand_over_usage(now_ms);
+            self.reports.cluster = cluster;
+        }
+        self.reports.clocks_ms.insert(cluster, clock_ms);
+    }
+
+    /// Numbers all usage that no node has confirmed, for [`Self::take_handed_over`].
+    pub(crate) fn hand_over_usage(&mut self, now_ms: u64) {
+        self.collect_usage();
+        let reports = &mut self.reports;
+        let cluster = reports.cluster;
+        if let Some(report) = reports.unacknowledged.take() {
+            let UnacknowledgedReport { number, items, oldest_usage_ms, .. } = report;
+            let first_attempt_clock_ms =
+                report.first_attempt_clock_ms.unwrap_or(reports.clock_ms(cluster));
+            reports.answered_items += items.len() as u64;
+            reports.handed_over.push(HandedOverReport {
+                cluster,
+                number,
+                items,
+                oldest_usage_ms,
+                first_attempt_clock_ms,
+            });
+        }
+        reports.answered_items += reports.pending_items.len() as u64;
+        reports.other_items.entry(cluster).or_default().extend(reports.pending_items.drain(..));
+        reports.hand_over_other_items();
+        (reports.collected_ms, reports.oldest_usage_ms) = (now_ms, now_ms);
+    }
+
+    pub(crate) fn take_handed_over(&mut self) -> Vec<HandedOverReport> {
+        std::mem::take(&mut self.reports.handed_over)
     }
 
     /// Handles the completion of the RPC that carried the unacknowledged report. `answer` is `None`
@@ -212,6 +283,10 @@ impl ClientMachine {
         self.reports.answered_items
     }
 
+    pub(crate) fn has_unconfirmed_usage(&self) -> bool {
+        self.has_unacknowledged_report() || self.has_unreported_usage()
+    }
+
     fn has_unreported_usage(&self) -> bool {
         !self.reports.pending_items.is_empty()
             || self.sessions.values().any(|session| session.has_unreported_usage())
@@ -226,7 +301,7 @@ impl ClientMachine {
         }
     }
 
-    pub(crate) fn has_unacknowledged_report(&self) -> bool {
+    pub(super) fn has_unacknowledged_report(&self) -> bool {
         self.reports.unacknowledged.is_some()
     }
 
@@ -243,9 +318,25 @@ impl ClientMachine {
 }
 
 impl ReportOutbox {
-    /// Enables the report timer, because a new checkout may produce usage.
-    pub(super) fn expect_usage(&mut self) {
-        self.may_have_usage = true;
+    /// 0 if it is not known, so that a retry is never billed twice.
+    fn clock_ms(&self, cluster: ClusterIndex) -> u64 {
+        self.clocks_ms.get(&cluster).copied().unwrap_or(0)
+    }
+
+    fn hand_over_other_items(&mut self) {
+        for (cluster, items) in std::mem::take(&mut self.other_items) {
+            let mut items = items.into_iter();
+            while items.len() > 0 {
+                self.last_number += 1;
+                self.handed_over.push(HandedOverReport {
+                    cluster,
+                    number: self.last_number,
+                    items: items.by_ref().take(ITEMS_PER_REQUEST_MAX).collect(),
+                    oldest_usage_ms: self.oldest_usage_ms,
+                    first_attempt_clock_ms: self.clock_ms(cluster),
+                });
+            }
+        }
     }
 
     /// Drains all usage of a session. Each count in an item has a limit, so this may add several
@@ -260,8 +351,12 @@ impl ReportOutbox {
             });
             let overrun_ms = std::mem::take(&mut session.overrun_ms);
             if !usage.is_empty() || overrun_ms > 0 {
-                let receipt = receipt.to_vec().into();
-                self.pending_items.push(ReportItem { receipt, usage, overrun_ms });
+                let item = ReportItem { receipt: receipt.to_vec().into(), usage, overrun_ms };
+                if session.cluster == self.cluster {
+                    self.pending_items.push_back(item);
+                } else {
+                    self.other_items.entry(session.cluster).or_default().push(item);
+                }
                 self.may_have_usage = true;
             }
         }
@@ -270,17 +365,17 @@ impl ReportOutbox {
     /// Puts as many pending items as fit into a new report, unless a report is unacknowledged.
     fn start_next_report(&mut self, now_ms: u64, is_early: bool) {
         if self.unacknowledged.is_none() && !self.pending_items.is_empty() {
-            let rest =
-                self.pending_items.split_off(self.pending_items.len().min(ITEMS_PER_REQUEST_MAX));
+            let count = self.pending_items.len().min(ITEMS_PER_REQUEST_MAX);
             self.last_number += 1;
             self.early_from_ms = now_ms + EARLY_REPORT_INTERVAL_MS;
             self.unacknowledged = Some(UnacknowledgedReport {
                 number: self.last_number,
-                items: std::mem::replace(&mut self.pending_items, rest),
+                items: self.pending_items.drain(..count).collect(),
                 oldest_usage_ms: self.oldest_usage_ms,
                 created_ms: now_ms,
                 next_try_ms: now_ms,
                 in_flight_rpc: None,
+                first_attempt_clock_ms: None,
                 is_early,
             });
         }

@@ -33,6 +33,8 @@ pub struct CheckoutTerms {
     pub tenant: String,
     /// The wait may have any length, and outlasts each denial that may pass.
     pub is_patient: bool,
+    /// The engine has a fallback, so a failure harms no caller.
+    pub is_optional: bool,
 }
 
 /// The checkout of one guard. If a grant arrives too late to be used, the machine also creates a
@@ -55,6 +57,8 @@ pub(super) struct Session {
     /// The session waits because no node may be asked. It is retried as soon as a node
     /// recovers.
     pub(super) is_deferred: bool,
+    /// The cluster that has granted the newest license.
+    pub(super) cluster: super::ClusterIndex,
     /// The guard adds usage here, and reports take it.
     pub(super) unreported: Arc<Unreported>,
     /// The overrun that has not been taken for a report yet.
@@ -198,6 +202,7 @@ impl Session {
             due_ms: None,
             is_checkin_deferred: false,
             is_deferred: false,
+            cluster: 0,
             unreported: Arc::default(),
             overrun_ms: 0,
         }

@@ -64,7 +64,10 @@ async fn an_unanswered_report_is_retried_with_the_same_number() {
     guard.checkin().await.unwrap();
     client.flush().await;
     let mut script = node.script();
-    // Only the age of the usage may differ between the attempts.
+    // Only the times may differ between the attempts.
+    let clocks =
+        Vec::from_iter(script.reports.iter_mut().map(|it| it.first_attempt_clock_ms.take()));
+    assert_eq!(clocks, [None, Some(0), Some(0)]);
     script.reports.iter_mut().for_each(|report| report.age_ms = 0);
     let [first, second, third] = &script.reports[..] else { panic!("{:?}", script.reports) };
     assert!(first == second && second == third, "{:?}", script.reports);
@@ -166,7 +169,7 @@ async fn a_denial_names_the_feature_and_its_units() {
     let error = client.checkout(CALL_FEATURES).await.unwrap_err();
     assert_eq!(
         error.to_string(),
-        "checkout denied: no unit is free: feature `asr.tier1`, 10 of 10 units in use; \
+        "checkout denied (EXHAUSTED): no unit is free: feature `asr.tier1`, 10 of 10 units in use; \
          try again in 250 ms"
     );
     assert_matches!(error, CheckoutError::Denied(denial) if denial.reason == Reason::Exhausted);

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use leasehold_display::format_duration;
-use leasehold_health::stop_verdict;
+use leasehold_health::{UNCHECKED_REACH_NOTE, stop_verdict};
 use leasehold_pages::Column::{Number, Text};
 use leasehold_pages::{Block, Cell, ROWS_PER_PAGE, Table, Tone};
 use leasehold_wire::v1;
@@ -60,5 +60,9 @@ pub(super) fn what_if_blocks(
         stop_verdict(&format!("site {site}"), response, |id| context.overview.node_name(id));
     let verdict = Block::notice(tone(verdict.grade), verdict.sentence);
     let warnings = warning_blocks(&response.warnings);
-    [verdict].into_iter().chain(warnings).chain([facts, Block::Table(table)]).collect()
+    [verdict]
+        .into_iter()
+        .chain(warnings)
+        .chain([facts, Block::Table(table), Block::Note(UNCHECKED_REACH_NOTE.to_owned())])
+        .collect()
 }

@@ -16,9 +16,11 @@ use anyhow::Context;
 use clap::Args;
 use clap::builder::BoolishValueParser;
 use futures::future::try_join_all;
+use leasehold_client::AddressList;
 use leasehold_help::script;
 use leasehold_host::Progress;
 use leasehold_server::backups::MAX_BACKUP_BYTES;
+use leasehold_server::config::DEFAULT_ADMIN_PORT;
 use leasehold_transport::{
     Connector, ConnectorError, LastCertificateRejection, ProgressChannel, TlsFiles,
 };
@@ -236,10 +238,13 @@ impl AdminOptions {
 
     /// If a profile is named, takes from it each option that is not on the command line.
     fn with_profile(&self) -> Result<Self, Failure> {
-        let Some((name, profile)) = self.profile.load()? else { return Ok(self.clone()) };
+        let given = AddressList::Several(self.admin.clone()).with_port(DEFAULT_ADMIN_PORT);
+        let Some((name, profile)) = self.profile.load()? else {
+            return Ok(Self { admin: given, ..self.clone() });
+        };
         let Profile { admin, ca, cert, key, plain_text, cluster, learned, .. } = profile;
         let options = Self {
-            admin: flag_or_profile("--admin", &self.admin, admin),
+            admin: flag_or_profile("--admin", &given, admin),
             ca: flag_or_profile("--ca", &self.ca, ca),
             cert: flag_or_profile("--cert", &self.cert, cert),
             key: flag_or_profile("--key", &self.key, key),

@@ -53,9 +53,11 @@ struct TotalsOutput {
     got_it_later: u64,
     undecided: u64,
     unknown: u64,
-    /// Callers at a full cap or a reservation. Like `evicted` and `abandoned`, they are in no other sum.
+    /// Callers at a full cap or a reservation. Like the next three, they are in no other sum.
     #[serde(skip_serializing_if = "Option::is_none")]
     denied_by_policy: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    optional: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     evicted: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -75,6 +77,7 @@ impl From<DenialTotals> for TotalsOutput {
             undecided: totals.undecided,
             unknown: totals.unknown,
             denied_by_policy: Some(totals.denied_by_policy).filter(|count| *count > 0),
+            optional: Some(totals.optional).filter(|count| *count > 0),
             evicted: Some(totals.evicted).filter(|count| *count > 0),
             abandoned: Some(totals.abandoned).filter(|count| *count > 0),
             limit_reached: totals.is_cut,
@@ -118,6 +121,9 @@ struct DenialRow {
     /// The checkout expired at a healthy node, so it is no lost call.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     abandoned: bool,
+    /// The engine had a fallback, so only this checkout went without, and no caller.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    optional: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -152,6 +158,7 @@ impl From<v1::DeniedCheckout> for DenialRow {
         let got_it_after_ms = Some(denied.got_it_after_ms).filter(|ms| *ms > 0);
         Self {
             abandoned: denied.is_abandoned,
+            optional: denied.is_optional,
             cause: cause_name(denied.cause()),
             caller: denied_caller_name(denied.caller()),
             reason: reason_name(denied.reason()),

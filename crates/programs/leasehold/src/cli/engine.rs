@@ -1,4 +1,4 @@
-//! `leasehold checkout | renew | checkin | health`: tests a cluster with the same requests that its
+//! `leasehold checkout | renew | checkin`: tests a cluster with the same requests that its
 //! clients, the speech engines, send. These commands use a node's engine port, not its admin API.
 //!
 //! A *checkout* grants license units until a deadline, and returns a *receipt*: an opaque token,
@@ -14,7 +14,7 @@ use clap::Args;
 use clap::builder::BoolishValueParser;
 use leasehold_client::connection::Connection;
 use leasehold_client::{
-    CallError, ClientConfig, Deadlines, Denial, Endpoint, Reason, Security, TlsFiles,
+    AddressList, CallError, ClientConfig, Deadlines, Denial, Endpoint, Reason, Security, TlsFiles,
     new_request_id, rule_name,
 };
 use leasehold_display::reason_name;
@@ -29,7 +29,9 @@ use super::development_probe::{Api, require_development_node};
 use super::fallback_connector::RESOLVER_TIMEOUT;
 use super::files::home_path_parser;
 use super::print::{self, print_notice};
-use super::profile::{Profile, ProfileOption, flag_or_profile, missing_key_failure};
+use super::profile::{
+    Profile, ProfileOption, flag_or_profile, is_on_command_line, missing_key_failure,
+};
 use super::receipt::ReceiptArgument;
 use super::{Failure, Output};
 
@@ -47,6 +49,9 @@ pub(super) struct EngineOptions {
         default_value = DEFAULT_ENGINES_ADDRESS
     )]
     engines: Vec<String>,
+    /// Takes addresses and certificates from the folder that operators give to engines, such as `cluster/engine`.
+    #[arg(long, env = "LEASEHOLD_FOLDER", value_name = "DIR", value_parser = home_path_parser())]
+    folder: Option<PathBuf>,
     #[command(flatten)]
     profile: ProfileOption,
     #[command(flatten)]
@@ -96,6 +101,10 @@ pub(super) struct CheckoutArguments {
     /// ended before that date grant nothing.
     #[arg(long, value_name = "YYYY-MM-DD")]
     pub(super) build_date: Option<String>,
+    /// There is a fallback, such as the next tier. A denial then counts as a lack of units, and not as a caller who
+    /// went without.
+    #[arg(long)]
+    pub(super) optional: bool,
     #[command(flatten)]
     pub(super) connection: EngineOptions,
 }
@@ -173,6 +182,7 @@ pub(super) async fn checkout(arguments: CheckoutArguments, output: Output) -> Re
         wait_ms: arguments.wait_ms,
         engine_build_date: arguments.build_date.unwrap_or_default(),
         tenant: arguments.tenant.map(String::from).unwrap_or_default(),
+        is_optional: arguments.optional,
         ..v1::CheckoutItem::default()
     };
     let answer = ask_in_turn(&config, async |node, elapsed_ms| {
@@ -301,7 +311,9 @@ async fn take_first_answering(nodes: &mut Vec<Connection>) -> Result<Connection,
 }
 
 /// Returns the first node that answers, and its list of the cluster's nodes.
-async fn list_nodes(config: &ClientConfig) -> Result<(Connection, Vec<v1::EngineNode>), Failure> {
+pub(super) async fn list_nodes(
+    config: &ClientConfig,
+) -> Result<(Connection, Vec<v1::EngineNode>), Failure> {
     let mut nodes = Connection::to_all(config).map_err(anyhow::Error::from)?;
     let node = take_first_answering(&mut nodes).await?;
     let list = node.list_nodes().await.map_err(|error| request_failure(&error))?;
@@ -372,7 +384,11 @@ pub(super) fn request_failure(error: &CallError) -> Failure {
 
 impl EngineOptions {
     pub(super) async fn client_config(&self) -> Result<ClientConfig, Failure> {
-        let (engines, files, plain_text) = self.with_profile()?;
+        let folder = self.read_folder()?;
+        let (engines, files, plain_text) = match &folder {
+            Some(folder) => self.with_folder(folder)?,
+            None => self.with_profile()?,
+        };
         // An address may end with the cluster's id, which the client checks.
         let hosts = engines.iter().map(|address| {
             address
@@ -390,7 +406,11 @@ impl EngineOptions {
             files.security(plain_text, "give --ca (or LEASEHOLD_CA)")?
         };
         super::certs::warn_of_engine_expiry(&security);
-        let endpoint = |address: String| Endpoint { address, site: String::new() };
+        let labeled = folder.map_or_default(|folder| folder.endpoints);
+        let endpoint = |address: String| {
+            let known = labeled.iter().find(|node| node.address == address);
+            Endpoint { address, site: known.map_or_default(|node| node.site.clone()) }
+        };
         Ok(ClientConfig {
             endpoints: engines.into_iter().map(endpoint).collect(),
             learns_nodes: true,
@@ -400,20 +420,55 @@ impl EngineOptions {
         })
     }
 
+    /// A folder takes precedence over a profile, unless only the profile is on the command line.
+    fn read_folder(&self) -> Result<Option<ClientConfig>, Failure> {
+        let [has_folder, has_profile] = ["--folder", "--profile"].map(is_on_command_line);
+        if has_folder && has_profile {
+            return Err(Failure::usage("give --folder or --profile, and not both"));
+        }
+        let folder = self.folder.as_ref().filter(|_| !has_profile);
+        let config = folder.map(|folder| ClientConfig::from_folder(folder, "")).transpose();
+        Ok(config.map_err(anyhow::Error::from)?)
+    }
+
+    /// Like [`Self::with_profile`]. Variables may name the addresses of a folder that has none.
+    fn with_folder(
+        &self,
+        folder: &ClientConfig,
+    ) -> Result<(Vec<String>, EngineTlsOptions, bool), Failure> {
+        let engines = Vec::from_iter(folder.endpoints.iter().map(|node| node.address.clone()));
+        let engines = match flag_or_profile("--engines", &self.given_engines(), engines) {
+            engines if !engines.is_empty() => engines,
+            _ if std::env::var_os("LEASEHOLD_ENGINES").is_some() => self.given_engines(),
+            _ => {
+                return Err(Failure::usage(
+                    "the folder names no node: issue it with --host, or give --engines",
+                ));
+            }
+        };
+        let (ca, identity) = match folder.security.clone() {
+            Security::Tls(files) => (Some(files.ca), files.identity),
+            Security::Plain => (None, None),
+        };
+        let plain_text = flag_or_profile("--plain-text", &self.plain_text, ca.is_none());
+        let (cert, key) = identity.unzip();
+        Ok((engines, self.files.or(ca, cert, key), plain_text))
+    }
+
+    fn given_engines(&self) -> Vec<String> {
+        AddressList::Several(self.engines.clone()).with_default_port()
+    }
+
     /// Returns the addresses, the TLS files, and whether to connect without encryption. If a
     /// profile (a section of `profiles.toml`) is named, it supplies each option that is not on the
     /// command line.
     fn with_profile(&self) -> Result<(Vec<String>, EngineTlsOptions, bool), Failure> {
         let Some((name, profile)) = self.profile.load()? else {
-            return Ok((self.engines.clone(), self.files.clone(), self.plain_text));
+            return Ok((self.given_engines(), self.files.clone(), self.plain_text));
         };
         let Profile { engines, ca, engine_cert, engine_key, plain_text, cluster, .. } = profile;
-        let files = EngineTlsOptions {
-            ca: flag_or_profile("--ca", &self.files.ca, ca),
-            cert: flag_or_profile("--cert", &self.files.cert, engine_cert),
-            key: flag_or_profile("--key", &self.files.key, engine_key),
-        };
-        let mut engines = flag_or_profile("--engines", &self.engines, engines);
+        let files = self.files.or(ca, engine_cert, engine_key);
+        let mut engines = flag_or_profile("--engines", &self.given_engines(), engines);
         if let Some((first, cluster)) =
             engines.first_mut().filter(|first| !first.contains('/')).zip(cluster)
         {
@@ -427,6 +482,15 @@ impl EngineOptions {
 }
 
 impl EngineTlsOptions {
+    /// These files in place of those that are not on the command line.
+    fn or(&self, ca: Option<PathBuf>, cert: Option<PathBuf>, key: Option<PathBuf>) -> Self {
+        Self {
+            ca: flag_or_profile("--ca", &self.ca, ca),
+            cert: flag_or_profile("--cert", &self.cert, cert),
+            key: flag_or_profile("--key", &self.key, key),
+        }
+    }
+
     /// Returns the TLS settings. `missing_ca_hint` begins the error if `--ca` is needed but absent.
     pub(super) fn security(
         &self,
@@ -492,34 +556,4 @@ impl FromStr for FeatureArgument {
             feature.parse().map_err(|error| format!("{error}"))?;
         Ok(Self { feature: feature.to_string(), units })
     }
-}
-
-#[derive(Debug, Serialize)]
-struct HealthOutput {
-    address: String,
-    /// The nodes of this cluster that serve engines, as far as the answering node knows.
-    nodes: Vec<EngineNode>,
-}
-
-#[derive(Debug, Serialize)]
-struct EngineNode {
-    address: String,
-    site: String,
-}
-
-pub(super) async fn health(connection: &EngineOptions, output: Output) -> Result<(), Failure> {
-    let (connection, nodes) = list_nodes(&connection.client_config().await?).await?;
-    let nodes = nodes.into_iter().map(|node| EngineNode { address: node.address, site: node.site });
-    let health = HealthOutput { address: connection.address().to_owned(), nodes: nodes.collect() };
-    output.print(&health, health_text)
-}
-
-fn health_text(health: &HealthOutput) -> String {
-    let nodes = health.nodes.iter().map(|node| format!("  {} ({})\n", node.address, node.site));
-    let heading = if health.nodes.is_empty() {
-        "no node serves engines yet"
-    } else {
-        "engines are served at"
-    };
-    format!("{} answers; {heading}\n{}", health.address, nodes.collect::<String>())
 }

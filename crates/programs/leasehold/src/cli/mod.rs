@@ -33,6 +33,7 @@ mod failover;
 mod fallback_connector;
 mod fanout;
 mod files;
+mod health;
 mod history;
 mod leaderless;
 mod log;
@@ -224,8 +225,8 @@ enum CliCommand {
     Renew(engine::RenewArguments),
     /// Checks a checkout in, as an engine does.
     Checkin(engine::CheckinArguments),
-    /// Checks whether a node answers engines. This needs no certificate of an operator.
-    Health(engine::EngineOptions),
+    /// Checks whether a node answers engines, and which sites this machine reaches. This needs no certificate of an operator.
+    Health(health::HealthOptions),
     /// Makes a cluster's secret, and certificates for people and engines.
     #[command(subcommand)]
     Certs(certs::CertsCommand),
@@ -264,8 +265,13 @@ fn run(arguments: CliArguments) -> Result<ExitCode, Failure> {
     {
         return Ok(result?);
     }
-    let runtime =
-        leasehold_transport::build_runtime().context("the async runtime can't be started")?;
+    // A machine may have thousands of jobs, and a limit on threads.
+    let runtime = if let CliCommand::Run(_) = arguments.command {
+        tokio::runtime::Builder::new_current_thread().enable_all().build()
+    } else {
+        leasehold_transport::build_runtime()
+    };
+    let runtime = runtime.context("the async runtime can't be started")?;
     let result = runtime.block_on(Box::pin(run_command(arguments)));
     // The command has its result. Tasks that are still running are not needed, so the program does
     // not wait for them.
@@ -311,7 +317,7 @@ async fn run_command(CliArguments { output, command }: CliArguments) -> Result<E
         CliCommand::Checkout(arguments) => engine::checkout(arguments, output).await,
         CliCommand::Renew(arguments) => engine::renew(arguments, output).await,
         CliCommand::Checkin(arguments) => engine::checkin(arguments, output).await,
-        CliCommand::Health(connection) => engine::health(&connection, output).await,
+        CliCommand::Health(options) => Box::pin(health::run(&options, output)).await,
         CliCommand::Certs(command) => certs::run(&command, output).await,
         CliCommand::Completions(options) => shell::completions(&options),
         CliCommand::Man(options) => shell::man(&options),

@@ -9,6 +9,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Args;
+use leasehold_client::AddressList;
+pub(super) use leasehold_client::PROFILES_FILE;
+use leasehold_server::config::DEFAULT_ADMIN_PORT;
 use leasehold_types::file_text;
 use leasehold_types::limits::SETTINGS_FILE_BYTES_MAX;
 use leasehold_types::names::ClusterId;
@@ -36,10 +39,10 @@ pub(super) struct Profile {
     #[serde(deserialize_with = "cluster_id", skip_serializing)]
     pub(super) cluster: Option<ClusterId>,
     /// The addresses of the nodes' admin API.
-    #[serde(deserialize_with = "one_or_several", skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "admin_addresses", skip_serializing_if = "Vec::is_empty")]
     pub(super) admin: Vec<String>,
     /// The addresses at which nodes grant licenses to their clients, the speech engines.
-    #[serde(deserialize_with = "one_or_several", skip_serializing_if = "Vec::is_empty")]
+    #[serde(deserialize_with = "engine_addresses", skip_serializing_if = "Vec::is_empty")]
     pub(super) engines: Vec<String>,
     pub(super) ca: Option<PathBuf>,
     /// The operator's certificate and its key.
@@ -58,21 +61,13 @@ fn cluster_id<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Clust
     String::deserialize(deserializer)?.parse().map(Some).map_err(serde::de::Error::custom)
 }
 
-/// Reads `["a", "b"]`, `"a,b"` or `"a"`.
-fn one_or_several<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
-    #[derive(Deserialize)]
-    #[serde(untagged, expecting = "expected an address, or a list of addresses")]
-    enum Addresses {
-        One(String),
-        Several(Vec<String>),
-    }
-    Ok(match Addresses::deserialize(deserializer)? {
-        Addresses::One(text) => text.split(',').map(|address| address.trim().to_owned()).collect(),
-        Addresses::Several(list) => list,
-    })
+fn admin_addresses<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+    Ok(AddressList::deserialize(deserializer)?.with_port(DEFAULT_ADMIN_PORT))
 }
 
-pub(super) const PROFILES_FILE: &str = "profiles.toml";
+fn engine_addresses<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+    Ok(AddressList::deserialize(deserializer)?.with_default_port())
+}
 
 type Profiles = BTreeMap<String, Profile>;
 
@@ -176,10 +171,15 @@ fn profile_paths() -> Vec<PathBuf> {
 
 /// The folder with this user's profiles. `None` if the user has no home.
 pub(super) fn user_folder() -> Option<PathBuf> {
+    base_directory("XDG_CONFIG_HOME", ".config")
+}
+
+/// Our folder in the XDG base directory that `variable` names, or else at this place in the home directory.
+pub(super) fn base_directory(variable: &str, in_home: &str) -> Option<PathBuf> {
     let env_path =
         |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let config = env_path("XDG_CONFIG_HOME").or_else(|| Some(env_path("HOME")?.join(".config")))?;
-    Some(expand_home(config, Path::new("")).join("leasehold"))
+    let base = env_path(variable).or_else(|| Some(env_path("HOME")?.join(in_home)))?;
+    Some(expand_home(base, Path::new("")).join("leasehold"))
 }
 
 /// The text of `file` with one more profile. `None` if the file has that profile already.
@@ -213,11 +213,10 @@ pub(super) fn flag_or_profile<Value: Clone>(option: &str, value: &Value, profile
 
 /// Whether an option is on the command line. The parsed value can't tell, because clap also takes
 /// values from environment variables. Those must not override the profile, because they may have
-/// been set for another cluster.
-fn is_on_command_line(option: &str) -> bool {
-    let mut arguments =
-        std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned());
-    arguments.any(|argument| argument.split('=').next() == Some(option))
+/// been set for another cluster. What follows `--` belongs to the command of `leasehold run`.
+pub(super) fn is_on_command_line(option: &str) -> bool {
+    let mut arguments = std::env::args_os().skip(1).take_while(|argument| argument != "--");
+    arguments.any(|argument| argument.to_string_lossy().split('=').next() == Some(option))
 }
 
 #[cfg(test)]

@@ -36,6 +36,10 @@ pub(super) struct DevelopmentOptions {
         conflicts_with = "config"
     )]
     features: Vec<FeatureArgument>,
+    /// With `--dev`: how long a license is valid without a renewal, up to 30s. With `1s`, a test sees a lapse or an
+    /// eviction within seconds.
+    #[arg(long, value_name = "TIME", value_parser = parse_lifetime, conflicts_with = "config")]
+    lifetime: Option<u64>,
     /// With `--dev`: keeps the node's data in this directory. Otherwise the data is deleted when the
     /// node stops.
     #[arg(long, value_name = "DIR", conflicts_with = "config")]
@@ -74,6 +78,7 @@ const CONTACT_DAYS: u32 = 3_650;
 pub(super) struct DevelopmentSetup {
     pub(super) config: NodeConfig,
     trial: Entitlement,
+    lifetime_ms: Option<u64>,
     output: Output,
     temporary_dir: Option<TempDir>,
 }
@@ -108,13 +113,17 @@ impl DevelopmentSetup {
             if wants_free_ports { SocketAddr::new(options.listen.ip(), 0) } else { options.listen };
         let config = node_config(first_address, data_dir)?;
         let output = if wants_free_ports { Output::Json } else { output };
-        Ok(Self { config, trial, output, temporary_dir })
+        Ok(Self { config, trial, lifetime_ms: options.lifetime, output, temporary_dir })
     }
 
     /// Starts the node, and prints how to use it.
     pub(super) async fn start(&self, telemetry: Telemetry) -> Result<Node, Failure> {
-        let started =
-            Node::start_for_development(self.config.clone(), self.trial.clone(), telemetry);
+        let started = Node::start_for_development(
+            self.config.clone(),
+            self.trial.clone(),
+            self.lifetime_ms,
+            telemetry,
+        );
         let node = match started.await {
             Err(StartError::Bind(BindError::InUse { address, .. })) => {
                 return Err(Failure::failed(format!(
@@ -213,6 +222,14 @@ fn node_config(first_address: SocketAddr, data_dir: PathBuf) -> anyhow::Result<N
     let mut config = NodeConfig::parse(&text, Path::new(""))?;
     config.node.data_dir = data_dir;
     Ok(config)
+}
+
+fn parse_lifetime(text: &str) -> Result<u64, String> {
+    let lifetime_ms = super::timespan::parse(text)?;
+    (1_000..=30_000)
+        .contains(&lifetime_ms)
+        .then_some(lifetime_ms)
+        .ok_or_else(|| "expected 1s to 30s".to_owned())
 }
 
 fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use leasehold_display::{format_count, format_duration};
-use leasehold_health::{Grade, stop_verdict};
+use leasehold_health::{Grade, UNCHECKED_REACH_NOTE, stop_verdict};
 use leasehold_wire::v1;
 use serde::Serialize;
 
@@ -65,7 +65,8 @@ pub(super) async fn show(options: WhatIfOptions, output: Output) -> Result<(), F
             return Err(failure);
         }
     };
-    LeaderCheck::default().print(output, &answer, WhatIfOutput::text)?;
+    LeaderCheck::default()
+        .print(output, &answer, |answer| format!("{}{UNCHECKED_REACH_NOTE}\n", answer.text()))?;
     if answer.verdict.grade == Grade::Bad { Err(Failure::silent(Exit::Unsafe)) } else { Ok(()) }
 }
 

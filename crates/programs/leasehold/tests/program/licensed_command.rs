@@ -2,6 +2,7 @@
 
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::net::TcpListener;
+use std::os::unix::net::UnixDatagram;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
@@ -216,4 +217,38 @@ fn a_wrong_site_or_port_is_named_and_a_silent_address_is_not_awaited() {
         &["operators' port"],
     );
     assert_refused(&["status", "--admin", node.address("engines")], 2, &["engines' port"]);
+}
+
+#[test]
+fn a_command_keeps_its_options_and_inherits_what_it_would_without_a_license() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = DevelopmentNode::start(folder.path(), &["--features", "cpa=1"]);
+    let profile = format!("[dev]\nengines = '{}'\nplain_text = true", node.address("engines"));
+    std::fs::create_dir(folder.path().join("leasehold")).unwrap();
+    std::fs::write(folder.path().join("leasehold/profiles.toml"), profile).unwrap();
+    let systemd = UnixDatagram::bind(folder.path().join("notify")).unwrap();
+    let script = r#"kill -PIPE $$; echo "$@"; python3 -c 'import os, socket
+socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM).sendto(b"MAINPID=1\nREADY=1", os.environ["NOTIFY_SOCKET"])'; cat"#;
+    let mut command = Command::new("env");
+    command.args(["--ignore-signal=PIPE", PROGRAM, "run", "cpa", "--profile=dev", "--"]);
+    command.args(["sh", "-c", script, "engine", "--engines", "4", "--profile=x"]);
+    command.env_clear().env("PATH", "/usr/bin:/bin").env("XDG_CONFIG_HOME", folder.path());
+    let (mut holder, mut lines) =
+        start_with_output(command.env("NOTIFY_SOCKET", folder.path().join("notify")));
+    assert_eq!(lines.next().unwrap().unwrap(), "--engines 4 --profile=x");
+    let mut message = [0; 64];
+    let length = systemd.recv(&mut message).unwrap();
+    assert_eq!(&message[..length], b"READY=1");
+    assert!(holder.wait().unwrap().success());
+}
+
+#[test]
+fn a_short_lifetime_reaches_engines_and_an_optional_denial_harms_no_caller() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = DevelopmentNode::start(folder.path(), &["--features=cpa=1", "--lifetime=20s"]);
+    let granted = json_of(&["checkout", "cpa", "--engines", node.address("engines")]);
+    assert_eq!(granted["answer"]["granted"]["valid_for_ms"], 20_000, "{granted}");
+    assert_eq!(licensed(&node, &["--optional"], "true").status().unwrap().code(), Some(75));
+    let denials = run(&["denials", "--admin", node.address("admin")]);
+    assert!(String::from_utf8_lossy(&denials.stdout).contains("had a fallback"), "{denials:?}");
 }

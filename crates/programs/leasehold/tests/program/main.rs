@@ -25,6 +25,7 @@ fn program() -> Command {
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("LEASEHOLD_")) {
         command.env_remove(name);
     }
+    command.env("XDG_STATE_HOME", env!("CARGO_TARGET_TMPDIR"));
     command
 }
 
@@ -40,7 +41,7 @@ fn assert_refused(arguments: &[&str], code: i32, expected_texts: &[&str]) {
 
 #[test]
 fn a_mistyped_address_or_option_is_named() {
-    assert_refused(&["status", "--admin=127.0.0.1"], 2, &["Add the port"]);
+    assert_refused(&["status", "--admin=127.0.0.1:74o1"], 2, &["127.0.0.1:74o1"]);
     assert_refused(&["status", "--admin=http://127.0.0.1:1"], 2, &["Leave out `http://`"]);
     assert_refused(&["status", "--json"], 2, &["--output json"]);
 }
@@ -81,7 +82,7 @@ fn a_command_that_fails_has_the_right_exit_code_and_names_the_cause() {
     assert_refused(&closed_port, 3, &["127.0.0.1:1", "does the node run"]);
     let closed_port = ["checkout", "cpa", "--plain-text", "--engines", "127.0.0.1:1"];
     assert_refused(&closed_port, 3, &["127.0.0.1:1", "engines' port"]);
-    assert_refused(&["status", "--plain-text", "--admin", "here"], 2, &["`here`", "HOST:PORT"]);
+    assert_refused(&["status", "--plain-text", "--admin", "here:"], 2, &["`here:`"]);
 }
 
 /// Whether a limit is met depends on the machine, so only `make bench` requires that.

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use leasehold_client::ClientConfig;
 use serde_json::Value;
 
 use crate::{program, run};
@@ -49,6 +50,13 @@ fn a_second_run_changes_nothing_and_a_new_host_joins_the_list_of_the_others() {
             "{text}"
         );
     }
+    let engine = ClientConfig::from_folder(home.join("cluster/engine"), "east").unwrap();
+    let nodes =
+        engine.endpoints.iter().map(|node| format!("{} {}", node.host_and_port(), node.site));
+    assert_eq!(
+        Vec::from_iter(nodes),
+        ["c.example:7400 east", "b.example:7400 west", "a.example:7400 east"]
+    );
     assert!(fs::read_to_string(edited).unwrap().contains("debug"));
     assert!(
         fs::read_to_string(home.join("cluster/prometheus/targets.yml"))

@@ -50,6 +50,8 @@ pub(super) struct Listeners {
     /// `None`: the node shows the names and addresses of engines.
     pub(super) pseudonyms: Option<Pseudonyms>,
     pub(super) clients: ClientRegistry,
+    /// Only for a development node.
+    pub(super) max_lifetime_ms: Option<u64>,
 }
 
 impl Listeners {
@@ -100,6 +102,7 @@ impl Listeners {
         let doctor = DoctorSettings::from_config(config, connector.clone());
         let settings = config.settings().iter().map(ToString::to_string).collect();
         let listeners = Self {
+            max_lifetime_ms: None,
             engines,
             admin,
             peers,
@@ -155,7 +158,8 @@ impl Listeners {
             })
         });
         let clock = member.context.clock.clone();
-        let licensing = LicensingService::new(member.context.clone(), clock.clone());
+        let licensing =
+            LicensingService::new(member.context.clone(), clock.clone(), self.max_lifetime_ms);
         let consensus = member.context.consensus.clone();
         let own_cluster = OwnCluster::new(consensus.clone());
         let engines = engines.with_proof(Arc::new(move |binding| {

@@ -107,8 +107,8 @@ pub struct StartOptions {
 /// How a node is started.
 enum StartMode {
     Production(StartOptions),
-    /// With these trial licenses.
-    Development(Entitlement),
+    /// With these trial licenses, and the longest lifetime of a checkout that engines are told.
+    Development(Entitlement, Option<u64>),
 }
 
 /// A started node.
@@ -146,9 +146,14 @@ impl Node {
     pub fn start_for_development(
         config: NodeConfig,
         trial: Entitlement,
+        max_lifetime_ms: Option<u64>,
         telemetry: Telemetry,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(Self::start_inner(config, StartMode::Development(trial), telemetry))
+        Box::pin(Self::start_inner(
+            config,
+            StartMode::Development(trial, max_lifetime_ms),
+            telemetry,
+        ))
     }
 
     async fn start_inner(
@@ -157,14 +162,13 @@ impl Node {
         telemetry: Telemetry,
     ) -> Result<Self, StartError> {
         // Binding comes before anything is written: if a port is in use, the disk stays as it is.
-        let (listeners, certificates, connector) = Listeners::bind(&mut config)?;
+        let (mut listeners, certificates, connector) = Listeners::bind(&mut config)?;
         // Callers wait for a new connection. A second is enough for TCP to repeat a packet.
         let ack_timeout = Duration::from_millis(config.timings.election_max_ms.max(1_000));
         let dialer = Dialer::Network(connector.clone().with_ack_timeout(ack_timeout));
-        let opened = open_state(&config, &mode, dialer, &listeners).await?;
-        let OpenedState { member_parts, directory, announcement } = opened;
-        let clock = member_parts.clock.clone();
-        let (member, mut tasks) = Member::new(member_parts);
+        let OpenedState { member_parts, directory, announcement } =
+            open_state(&config, &mode, dialer, &listeners).await?;
+        let (clock, (member, mut tasks)) = (member_parts.clock.clone(), Member::new(member_parts));
         // The grantor's reports to the leader include how many engine connections this node has.
         tasks.grantor.report_connections(listeners.engine_connection_budget());
 
@@ -205,7 +209,8 @@ impl Node {
             data_dir: config.node.data_dir.clone(),
         };
         let bootstrapper = member.bootstrapper(config.timings);
-        if let StartMode::Development(trial) = &mode {
+        if let StartMode::Development(trial, max_lifetime_ms) = &mode {
+            listeners.max_lifetime_ms = *max_lifetime_ms;
             development::install(trial, &member.context, &bootstrapper, &announcement).await?;
         }
         let process = announcement.process;
@@ -215,7 +220,7 @@ impl Node {
         let checker =
             AddressChecker::new(&config, member.context.observations.clone(), engine_connector);
         stages.spawn_background_tasks(monitor, health, announcer, &member, &config, checker);
-        if let StartMode::Development(_) = mode {
+        if let StartMode::Development(..) = mode {
             development::wait_until_ready(&member.context, &http_state.readiness, process).await;
         }
         listeners.serve(&stages, &member, bootstrapper, restored, http_state, health_service);

@@ -43,7 +43,9 @@ pub(super) async fn open_state(
     let formation = config.formation()?;
     let (mut directory, options) = match *mode {
         StartMode::Production(options) => (options.origin.open_directory(config)?, options),
-        StartMode::Development(_) => (open_development_directory(config)?, StartOptions::default()),
+        StartMode::Development(..) => {
+            (open_development_directory(config)?, StartOptions::default())
+        }
     };
     let purpose = purpose_of(mode, &directory);
     let former_processes = directory.record_process(process)?;
@@ -145,7 +147,7 @@ async fn start_consensus(
 /// Returns what the node is for, and logs that unless it is production.
 fn purpose_of(mode: &StartMode, directory: &DataDirectory) -> Purpose {
     match mode {
-        StartMode::Development(_) => {
+        StartMode::Development(..) => {
             tracing::warn!("this node is for development only: its licenses are trial licenses");
             Purpose::Development
         }

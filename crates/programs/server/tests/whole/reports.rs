@@ -26,7 +26,8 @@ async fn a_report_counts_once_although_two_nodes_have_it() {
         vec![feature_usage("asr.tier1", 7), feature_usage("asr.teir1", 1), feature_usage("ASR", 1)];
     let item = v1::ReportItem { receipt: granted.receipt.clone(), usage, overrun_ms: 0 };
     let engine_instance = vec![7; 16].into();
-    let report = v1::ReportRequest { engine_instance, number: 1, items: vec![item], age_ms: 0 };
+    let report =
+        v1::ReportRequest { engine_instance, number: 1, items: vec![item], ..Default::default() };
     for node in [&first, &second, &first] {
         let response = node.engine().await.report(report.clone()).await.unwrap().into_inner();
         let mut uncounted: Vec<_> =

@@ -54,7 +54,14 @@ impl Grantor {
         let tenant = self.catalog.policy().resolve(item.client, item.tenant.as_ref());
         if let Err(denial) = self.try_checkout(now, &item, tenant, ticket) {
             let denial = Denial { tenant, ..denial };
-            self.record_denial(now, item.engine, item.request, item.lines, &denial);
+            self.record_denial(
+                now,
+                item.engine,
+                item.request,
+                item.lines,
+                item.is_optional,
+                &denial,
+            );
             self.deny(ticket, denial);
         }
         // Ask the leader for more units, if any are needed.
@@ -312,6 +319,7 @@ fn new_waiter(
         deadline: now.steady + wait_ms,
         is_no_wait: item.wait_ms == 0 || is_referred,
         is_referred,
+        is_optional: item.is_optional,
         // The leader has not been told of this request yet.
         reported_in: None,
     }

@@ -129,6 +129,7 @@ impl Grantor {
                 deadline: Moment(u64::MAX),
                 is_no_wait: false,
                 is_referred: false,
+                is_optional: false,
                 reported_in: None,
             });
             return;

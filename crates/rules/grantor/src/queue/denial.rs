@@ -43,7 +43,14 @@ impl Grantor {
                 for ticket in waiter.tickets {
                     self.deny(ticket, denial.clone());
                 }
-                self.record_denial(now, origin.engine, origin.request, waiter.lines, &denial);
+                self.record_denial(
+                    now,
+                    origin.engine,
+                    origin.request,
+                    waiter.lines,
+                    waiter.is_optional,
+                    &denial,
+                );
             }
             WaiterKind::Substitute => self.abort_substitutions(&waiter.queue_key(), &denial),
         }

@@ -72,6 +72,8 @@ pub(crate) struct Waiter {
     pub is_no_wait: bool,
     /// The wait was cut short, so that the engine can try another site in time.
     pub is_referred: bool,
+    /// The engine has a fallback.
+    pub is_optional: bool,
     /// The sequence number of the message that reported this request to the allocator, the part of
     /// the leader that supplies more units. `None`: not reported yet.
     pub reported_in: Option<u64>,

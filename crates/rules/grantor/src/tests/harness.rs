@@ -422,6 +422,7 @@ pub(super) fn checkout_item(request: u64, lines: &[(&str, u64)]) -> CheckoutItem
         lines: lines.iter().map(line).collect(),
         wait_ms: 0,
         engine_build: None,
+        is_optional: false,
         engine: EngineSlot::default(),
         tenant: None,
     }

@@ -260,6 +260,13 @@ impl Ledger {
         Ok(())
     }
 
+    /// The [`EngineReport::received_ms`] of a report that arrives now. An earlier attempt may have been counted and
+    /// forgotten, so a retry is as old as the clock that its engine saw before the first one.
+    #[must_use]
+    pub fn report_received_ms(&self, first_attempt_clock_ms: Option<u64>) -> u64 {
+        first_attempt_clock_ms.map_or(self.clock_ms, |seen_ms| seen_ms.min(self.clock_ms))
+    }
+
     /// Adds reports of engines to the totals, each once.
     pub(crate) fn count_reports(
         &mut self,

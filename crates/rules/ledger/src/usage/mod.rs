@@ -381,7 +381,7 @@ pub struct EngineReport {
     pub engine: EngineId,
     /// Each report of an engine has a number of its own, and a retry has the same number.
     pub number: u64,
-    /// When a node received the report, on the ledger's clock.
+    /// When a node may first have received the report, on the ledger's clock.
     pub received_ms: u64,
     /// The series of totals that the counts are added to.
     pub series: Series,

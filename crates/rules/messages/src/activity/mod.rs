@@ -120,24 +120,28 @@ pub struct CallRecord {
     /// The checkout expired at a healthy node, and no engine has missed it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_abandoned: bool,
+    /// The engine had a fallback for this checkout. Its denial shows a lack of units, but no caller went without.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_optional: bool,
     /// For an expiry: a fingerprint of the engine process, if the node has stopped hearing from it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub silent_process: Option<CallKey>,
 }
 
 impl CallRecord {
-    /// Whether operators have asked for this failure, by a full cap, a reservation or an eviction. A denial by
-    /// an access rule is not intended: either the policy or the engine has a mistake.
+    /// Whether operators have asked for this failure, by a full cap, a reservation or an eviction, or the engine
+    /// has allowed for it. A denial by an access rule is not intended: either the policy or the engine has a mistake.
     #[must_use]
     pub fn is_intended(&self) -> bool {
         match self.rule {
+            _ if self.is_optional => true,
             Some(PolicyRule::CapReached | PolicyRule::ReservedForOthers) => !self.is_below_limit,
             Some(PolicyRule::Evicted | PolicyRule::TooOld) => true,
             Some(PolicyRule::TenantNotAllowed | PolicyRule::FeatureNotAllowed) | None => false,
         }
     }
 
-    /// Whether the call is only listed, and counts neither as harm nor as a lack of units.
+    /// Whether the call is only listed, and does not count as harm.
     #[must_use]
     pub fn is_harmless(&self) -> bool {
         self.is_intended() || self.is_abandoned

@@ -8,6 +8,7 @@ import java.util.Collection;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
@@ -43,6 +44,11 @@ public final class Client implements AutoCloseable {
         return new Builder();
     }
 
+    /** Opens a client with the folder that the operators hand over, for an engine at a site. */
+    public static Client open(Path folder, String site) {
+        return builder().folder(folder, site).open();
+    }
+
     /**
      * Checks that the client reaches a cluster, and which features it may use, without taking a
      * license. This blocks at most as long as a checkout. An exception names the cause, such as a
@@ -50,6 +56,19 @@ public final class Client implements AutoCloseable {
      */
     public ClusterCheck check() throws LeaseholdException {
         return Native.check(this, handle);
+    }
+
+    /**
+     * Checks whether the client reaches each site, as it must when its own site fails. This throws
+     * only if no node answers.
+     */
+    public List<SiteCheck> checkSites() throws LeaseholdException {
+        byte[][] texts = Native.checkSites(this, handle);
+        List<SiteCheck> sites = new ArrayList<>();
+        for (int at = 0; at < texts.length; at += 3) {
+            sites.add(new SiteCheck(texts[at], texts[at + 1], texts[at + 2]));
+        }
+        return sites;
     }
 
     /** Checks out one unit of each feature, all or none. */
@@ -83,17 +102,37 @@ public final class Client implements AutoCloseable {
      */
     public License checkoutFor(String tenant, Map<String, Integer> units, Duration wait)
             throws LeaseholdException {
-        return License.of(ask(tenant, units, wait, 0), held);
+        return License.of(ask(tenant, units, wait, false, 0), held);
     }
 
     /** Like {@link #checkoutAsync}, for a call of a tenant. */
     public CompletableFuture<License> checkoutAsyncFor(
             String tenant, Map<String, Integer> units, Duration wait) {
+        return askAsync(tenant, units, wait, false);
+    }
+
+    /**
+     * Like {@link #checkoutFor}, if the engine has a fallback, such as the next tier. Operators
+     * then see a denial as a lack of units, and not as a caller who went without.
+     */
+    public License checkoutOptional(String tenant, Map<String, Integer> units, Duration wait)
+            throws LeaseholdException {
+        return License.of(ask(tenant, units, wait, true, 0), held);
+    }
+
+    /** Like {@link #checkoutOptional}, without blocking. */
+    public CompletableFuture<License> checkoutAsyncOptional(
+            String tenant, Map<String, Integer> units, Duration wait) {
+        return askAsync(tenant, units, wait, true);
+    }
+
+    private CompletableFuture<License> askAsync(
+            String tenant, Map<String, Integer> units, Duration wait, boolean isOptional) {
         CompletableFuture<License> answer = new CompletableFuture<>();
         long callback = Native.CALLBACKS.incrementAndGet();
         Native.ANSWERS.put(callback, (granted, failure) -> complete(answer, granted, failure));
         try {
-            long ticket = ask(tenant, units, wait, callback);
+            long ticket = ask(tenant, units, wait, isOptional, callback);
             answer.whenComplete((license, failure) -> Native.cancel(this, handle, ticket));
         } catch (LeaseholdException | RuntimeException failure) {
             Native.ANSWERS.remove(callback);
@@ -109,7 +148,16 @@ public final class Client implements AutoCloseable {
         return new Counts(numbers);
     }
 
-    /** Reports all work now, and waits until nodes have confirmed that and all check-ins. */
+    /** The node in use, and the totals of grants, denials and lapses. This asks no node. */
+    public State state() {
+        long[] totals = new long[3];
+        return new State(Native.state(this, handle, totals), totals);
+    }
+
+    /**
+     * Reports all work now, and waits until nodes have confirmed that and all check-ins. After the
+     * timeout, it saves the work in the {@link Builder#stateDir}, and throws.
+     */
     public void flush(Duration timeout) throws LeaseholdException {
         Native.flush(this, handle, Native.milliseconds(timeout));
     }
@@ -151,13 +199,13 @@ public final class Client implements AutoCloseable {
         }
     }
 
-    private long ask(String tenant, Map<String, Integer> units, Duration wait, long callback)
-            throws LeaseholdException {
+    private long ask(String tenant, Map<String, Integer> units, Duration wait, boolean isOptional,
+            long callback) throws LeaseholdException {
         Map<String, Integer> lines = new LinkedHashMap<>(units);
         byte[][] features = Native.allBytes(lines.keySet().toArray());
         long[] numbers = lines.values().stream().mapToLong(Integer::longValue).toArray();
         return Native.checkout(this, handle, Native.bytes(tenant), features, numbers,
-                Native.milliseconds(wait), callback);
+                Native.milliseconds(wait), isOptional, callback);
     }
 
     private void complete(CompletableFuture<License> answer, long granted, Exception failure) {
@@ -195,7 +243,7 @@ public final class Client implements AutoCloseable {
         private final List<byte[]> vendorKeys = new ArrayList<>();
         private boolean hasEmptyKeyList;
         private String site;
-        private Path ca, certificate, key;
+        private Path folder, stateDir, ca, certificate, key;
         private byte[][] pems;
         private String serverName;
         private LocalDate buildDate;
@@ -204,6 +252,24 @@ public final class Client implements AutoCloseable {
         private int connectMs, requestMs, checkoutMs;
 
         private Builder() {}
+
+        /**
+         * Takes the nodes and the TLS files from the folder that the operators hand over, unless
+         * other methods give these. The site is the engine's own.
+         */
+        public Builder folder(Path folder, String site) {
+            this.folder = Objects.requireNonNull(folder, "folder");
+            return site(site);
+        }
+
+        /**
+         * A folder for the work that no node confirms in a flush or close. The next client with
+         * that folder sends it. Engines with the same certificate name may share one.
+         */
+        public Builder stateDir(Path stateDir) {
+            this.stateDir = stateDir;
+            return this;
+        }
 
         /** Adds {@code host:port}. Add 1 to 64 nodes, at least one of each site. */
         public Builder node(String address, String site) {
@@ -308,8 +374,8 @@ public final class Client implements AutoCloseable {
                 throw new IllegalArgumentException("vendorKeys is empty: expected 1 to 16 keys");
             }
             byte[][] keys = vendorKeys.toArray(new byte[0][]);
-            byte[][] texts = Native.allBytes(
-                    site, ca, certificate, key, serverName, buildDate, engineVersion);
+            byte[][] texts = Native.allBytes(site, ca, certificate, key, serverName, buildDate,
+                    engineVersion, folder, stateDir);
             byte[][] addresses = Native.allBytes(nodes.toArray());
             long handle = Native.open(
                     addresses, texts, pems, keys, learnsNodes, connectMs, requestMs, checkoutMs);

@@ -40,8 +40,10 @@ final class Native {
     static native long open(byte[][] nodes, byte[][] texts, byte[][] pems, byte[][] vendorKeys,
             boolean learnsNodes, int connectMs, int requestMs, int checkoutMs);
     static native ClusterCheck check(Client owner, long handle) throws LeaseholdException;
+    static native byte[][] checkSites(Client owner, long handle) throws LeaseholdException;
+    static native byte[][] state(Client owner, long handle, long[] totals);
     static native long checkout(Client owner, long handle, byte[] tenant, byte[][] features,
-            long[] units, int waitMs, long callback) throws LeaseholdException;
+            long[] units, int waitMs, boolean isOptional, long callback) throws LeaseholdException;
     static native void cancel(Client owner, long handle, long ticket);
     static native boolean dispatch(Client owner, long handle);
     static native void counts(Client owner, long handle, long[] numbers);

@@ -389,6 +389,7 @@ pub(crate) fn checkout_item(
         lines: features.iter().map(line).collect(),
         wait_ms,
         engine_build: None,
+        is_optional: false,
         tenant: None,
         engine: EngineSlot::default(),
     }

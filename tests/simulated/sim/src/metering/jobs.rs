@@ -1,8 +1,9 @@
 //! Short jobs, each an engine with one report, against a small table of the ledger's deduplicator.
 //!
 //! Nodes lose their leases for hours, the clock stands without a leader, and a job that misses its
-//! answer retries at another node. No report may count twice. All work must be counted if the table
-//! was never full, and otherwise be counted or recorded as possibly unbilled.
+//! answer retries at another node, at once or after a long cut. No report may count twice. All work
+//! that a node had at once must be counted if the table was never full. Other work must be counted
+//! or recorded as possibly unbilled.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -22,12 +23,17 @@ const USUAL_ENGINES: usize = 4;
 /// "jobs" in ASCII.
 const SEED_SALT: u64 = 0x6a6f_6273;
 
+#[derive(Default)]
 struct JobsWorld {
     ledger: Ledger,
     /// The reports that wait at nodes 1 and 2.
     queues: [VecDeque<EngineReport>; 2],
     is_second_node_away: bool,
+    /// The reports of jobs that are cut off, each with the clock from before its first attempt.
+    unanswered: Vec<EngineReport>,
     jobs: u64,
+    /// The jobs whose first attempt has reached no node.
+    late_jobs: u64,
     counted: BTreeSet<EngineId>,
 }
 
@@ -37,17 +43,19 @@ pub(super) fn run(seed: u64, event_counts: &mut EventCounts) -> Result<(), Strin
     let can_be_full = rng.chance_per_mille(500);
     let mut world = JobsWorld::new(if can_be_full { 2 * USUAL_ENGINES } else { usize::MAX });
     for _ in 0..STEPS {
-        match rng.below(10) {
+        match rng.below(11) {
             // There is no leader, so the reports of these jobs all have one time.
             0..=3 => (0..rng.between(1, 8)).for_each(|_| world.run_job(&mut rng)),
             4..=5 => world.deliver()?,
             6..=7 => world.pass_minutes(rng.below(50))?,
+            8 => world.end_cut(&mut rng),
             _ => world.toggle_second_node(),
         }
     }
     if world.is_second_node_away {
         world.toggle_second_node();
     }
+    world.end_cut(&mut rng);
     world.deliver()?;
     let missing = world.jobs - world.total();
     let recorded = world.ledger.possibly_unbilled_work();
@@ -55,7 +63,7 @@ pub(super) fn run(seed: u64, event_counts: &mut EventCounts) -> Result<(), Strin
     if recorded > 0 {
         event_counts.count("fault metering table full");
     }
-    if missing > recorded || (missing > 0 && !can_be_full) {
+    if missing > recorded || (missing > world.late_jobs && !can_be_full) {
         return Err(format!("metering: {missing} jobs are not counted, and {recorded} recorded"));
     }
     Ok(())
@@ -65,8 +73,7 @@ impl JobsWorld {
     fn new(engines_max: usize) -> Self {
         let mut ledger = fixture::two_node_ledger();
         fixture::set_reporting_engines(&mut ledger, USUAL_ENGINES, engines_max);
-        let queues = Default::default();
-        Self { ledger, queues, is_second_node_away: false, jobs: 0, counted: BTreeSet::new() }
+        Self { ledger, ..Self::default() }
     }
 
     fn run_job(&mut self, rng: &mut SeededRng) {
@@ -85,10 +92,24 @@ impl JobsWorld {
             by_set: Default::default(),
         };
         let first = rng.index(2);
-        if rng.chance_per_mille(300) {
-            self.queues[1 - first].push_back(report.clone());
+        match rng.below(10) {
+            0..=2 => self.queues[1 - first].push_back(report.clone()),
+            3 => self.unanswered.push(report.clone()),
+            4 => {
+                self.late_jobs += 1;
+                return self.unanswered.push(report);
+            }
+            _ => {}
         }
         self.queues[first].push_back(report);
+    }
+
+    /// The jobs that were cut off, or later ones with their files, reach a node.
+    fn end_cut(&mut self, rng: &mut SeededRng) {
+        for report in self.unanswered.drain(..) {
+            let received_ms = self.ledger.report_received_ms(Some(report.received_ms));
+            self.queues[rng.index(2)].push_back(EngineReport { received_ms, ..report });
+        }
     }
 
     /// The connected nodes bring their reports to the ledger.

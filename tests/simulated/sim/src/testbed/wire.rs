@@ -75,6 +75,7 @@ pub(crate) fn decode_item(item: &v1::CheckoutItem) -> CheckoutItem {
         lines: item.lines.iter().map(decode_line).collect(),
         wait_ms: item.wait_ms,
         engine_build: None,
+        is_optional: false,
         tenant: item.tenant.parse().ok(),
         engine: EngineSlot::default(),
     }

@@ -70,6 +70,7 @@ mod restarts;
 mod restored_vendor;
 mod returning_site;
 mod reverse_proxy;
+mod saved_work;
 mod scripts;
 mod sdks;
 mod service;

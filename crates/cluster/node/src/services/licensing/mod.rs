@@ -59,6 +59,8 @@ pub struct LicensingService {
     observations: Observations,
     calendar: Calendar,
     purpose: Purpose,
+    /// A development node may tell engines a shorter lifetime than their checkouts have, for quick tests.
+    max_lifetime_ms: u64,
     /// Logs uncounted usage, once per feature name.
     uncounted_log: Arc<UncountedWorkLog>,
     checkout_duration: Histogram,
@@ -68,7 +70,7 @@ pub struct LicensingService {
 
 impl LicensingService {
     #[must_use]
-    pub fn new(context: NodeContext, clock: Clock) -> Self {
+    pub fn new(context: NodeContext, clock: Clock, max_lifetime_ms: Option<u64>) -> Self {
         let NodeContext { grantor, journal, consensus, observations, calendar, purpose, .. } =
             context;
         let duration =
@@ -81,6 +83,7 @@ impl LicensingService {
             observations,
             calendar,
             purpose,
+            max_lifetime_ms: max_lifetime_ms.unwrap_or(u64::MAX),
             uncounted_log: Arc::default(),
             checkout_duration: duration("checkout"),
             renew_duration: duration("renew"),
@@ -136,7 +139,10 @@ impl Licensing for LicensingService {
         }
         let answers = self.grantor.checkout(client, items).await.map_err(ask_error_to_status)?;
         let now = self.now();
-        let answers = answers.into_iter().map(|answer| wire_checkout_answer(answer, now)).collect();
+        let answers = answers
+            .into_iter()
+            .map(|answer| wire_checkout_answer(answer, now, self.max_lifetime_ms))
+            .collect();
         self.checkout_duration.record(started_at.elapsed());
         Ok(Response::new(v1::CheckoutResponse { answers }))
     }
@@ -157,7 +163,10 @@ impl Licensing for LicensingService {
         let items = request.items.into_iter().map(|item| parse_renewal(item, bearer)).collect();
         let answers = self.grantor.renew(client, items).await.map_err(ask_error_to_status)?;
         let now = self.now();
-        let answers = answers.into_iter().map(|answer| wire_renew_answer(answer, now)).collect();
+        let answers = answers
+            .into_iter()
+            .map(|answer| wire_renew_answer(answer, now, self.max_lifetime_ms))
+            .collect();
         self.renew_duration.record(started_at.elapsed());
         Ok(Response::new(v1::RenewResponse { answers, uncounted: Vec::new() }))
     }
@@ -206,7 +215,8 @@ impl Licensing for LicensingService {
         let cluster =
             self.consensus.read(|replica| Some(replica.ledger.bootstrap_config()?.cluster));
         let cluster_id = cluster.map(|id| id.to_string()).unwrap_or_default();
-        Ok(Response::new(v1::ListNodesResponse { nodes, is_development, cluster_id }))
+        let clock_ms = self.consensus.read(|replica| replica.ledger.clock_ms());
+        Ok(Response::new(v1::ListNodesResponse { nodes, is_development, cluster_id, clock_ms }))
     }
 }
 

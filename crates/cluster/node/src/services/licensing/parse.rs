@@ -105,6 +105,7 @@ pub(crate) fn parse_checkout_item(
         lines: lines.collect::<Result<_, Denial>>()?,
         wait_ms: item.wait_ms,
         engine_build,
+        is_optional: item.is_optional && item.replaced_receipt.is_empty(),
         // No policy can declare a malformed name, so it counts as none, like any undeclared one.
         tenant: Some(item.tenant)
             .filter(|name| !name.is_empty())
@@ -193,12 +194,16 @@ pub(crate) fn parse_usage(reported: Vec<v1::FeatureUsage>) -> Result<Vec<Feature
     work.filter_map(Result::transpose).collect()
 }
 
-pub(crate) fn wire_checkout_answer(answer: GrantorResponse, now: Moment) -> v1::CheckoutAnswer {
+pub(crate) fn wire_checkout_answer(
+    answer: GrantorResponse,
+    now: Moment,
+    max_lifetime_ms: u64,
+) -> v1::CheckoutAnswer {
     use v1::checkout_answer::Answer as Wire;
     let wire = match answer {
         GrantorResponse::Granted { receipt, lifetime } => Wire::Granted(v1::Granted {
             receipt: receipt.into(),
-            valid_for_ms: lifetime.valid_for_ms(now),
+            valid_for_ms: lifetime.valid_for_ms(now).min(max_lifetime_ms),
         }),
         other @ (GrantorResponse::Renewed { .. }
         | GrantorResponse::Accepted
@@ -208,12 +213,16 @@ pub(crate) fn wire_checkout_answer(answer: GrantorResponse, now: Moment) -> v1::
     v1::CheckoutAnswer { answer: Some(wire) }
 }
 
-pub(crate) fn wire_renew_answer(answer: GrantorResponse, now: Moment) -> v1::RenewAnswer {
+pub(crate) fn wire_renew_answer(
+    answer: GrantorResponse,
+    now: Moment,
+    max_lifetime_ms: u64,
+) -> v1::RenewAnswer {
     use v1::renew_answer::Answer as Wire;
     let wire = match answer {
         GrantorResponse::Renewed { receipt, lifetime } => Wire::Renewed(v1::Renewed {
             receipt: receipt.unwrap_or_default().into(),
-            valid_for_ms: lifetime.valid_for_ms(now),
+            valid_for_ms: lifetime.valid_for_ms(now).min(max_lifetime_ms),
         }),
         other @ (GrantorResponse::Granted { .. }
         | GrantorResponse::Accepted

@@ -10,6 +10,7 @@
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 
+use leasehold_ledger::Replica;
 use leasehold_ledger::id::{ClientId, EngineId, Epoch, FeatureId};
 use leasehold_ledger::usage::{EngineReport, MeteredUsage};
 use leasehold_types::limits::{ITEMS_PER_REQUEST_MAX, REPORTS_WAITING_MAX, SEQUENCE_NUMBER_MAX};
@@ -69,7 +70,8 @@ impl LicensingService {
         bearer: ClientId,
         request: v1::ReportRequest,
     ) -> Result<v1::ReportResponse, Status> {
-        let v1::ReportRequest { engine_instance, number, items, age_ms } = request;
+        let v1::ReportRequest { engine_instance, number, items, age_ms, first_attempt_clock_ms } =
+            request;
         // Check only the number of items here. A report has no SDK version, and its
         // `engine_instance` is mandatory, which is checked below.
         require_valid(items.len(), &[], "")?;
@@ -88,13 +90,14 @@ impl LicensingService {
         let (MeteredUsage { counted, by_tenant, by_set }, uncounted, epoch) =
             self.attribute_usage(client, reports.collect::<Result<_, _>>()?).await?;
         // The series identifies the usage totals that the report is added to.
-        let (received_ms, series) = self
-            .consensus
-            .read(|replica| (replica.ledger.clock_ms(), replica.ledger.series_for_report(epoch)));
+        let (received_ms, series) = self.consensus.read(|Replica { ledger, .. }| {
+            (ledger.report_received_ms(first_attempt_clock_ms), ledger.series_for_report(epoch))
+        });
         let day = self.calendar.day_of_work(age_ms);
         let report =
             EngineReport { engine, number, received_ms, series, counted, day, by_tenant, by_set };
-        let waiting = self.journal.store_report(report).await.map_err(ask_error_to_status)?;
+        let waiting =
+            self.journal.store_report(report, is_full).await.map_err(ask_error_to_status)?;
         let waiting = waiting.ok_or_else(|| {
             Status::resource_exhausted(
                 "too many reports wait for a leader at this node: keep this one, and send it again later"

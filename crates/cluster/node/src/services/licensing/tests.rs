@@ -23,7 +23,7 @@ use crate::actors::tests::{bootstrap_with_feature, single_member_with};
 async fn start_service() -> LicensingService {
     let member = single_member_with(Clock::Steady, SupportedLevels::THIS_BUILD).await;
     bootstrap_with_feature(&member, "cpa").await;
-    LicensingService::new(member.context, Clock::Steady)
+    LicensingService::new(member.context, Clock::Steady, None)
 }
 
 /// Retries until the node grants a unit. It needs a lease first.

@@ -74,3 +74,14 @@ fn a_lapse_is_reported_with_its_replacement_until_a_node_has_it() {
     machine.on_failures_reported(&report);
     assert!(!machine.has_failures());
 }
+
+#[test]
+fn a_checkout_with_a_fallback_is_no_failure() {
+    let mut machine = machine_with_nodes(1);
+    let key = machine.checkout(0, CheckoutTerms { is_optional: true, ..checkout_request() });
+    let call = only_call(&mut machine);
+    machine.on_call_ended(0, call.id, Ok(checkout_denied(Reason::CutOff)));
+    next_call(&mut machine);
+    machine.cancel(key.unwrap());
+    assert!(machine.failure_report(9_000).is_none());
+}

@@ -88,3 +88,46 @@ fn usage_that_has_no_room_follows_at_once_and_new_usage_waits() {
         assert_eq!(sizes, expected);
     }
 }
+
+#[test]
+fn a_retry_and_a_saved_report_have_the_clock_from_before_the_first_attempt() {
+    let clock_of = |call: &OutgoingRpc| {
+        let RpcItems::Report { first_attempt_clock_ms, .. } = call.items else {
+            panic!("{call:?}")
+        };
+        first_attempt_clock_ms
+    };
+    let mut machine = machine_with_nodes(1);
+    machine.set_cluster(0, 0, 70);
+    let key = begin_call(&mut machine, 0, "long");
+    machine.begin_flush(1);
+    let first = only_call(&mut machine);
+    machine.on_call_ended(2, first.id, no_answer());
+    machine.set_cluster(3, 0, 90);
+    let (now_ms, retry) = next_call(&mut machine);
+    assert_eq!([clock_of(&first), clock_of(&retry)], [None, Some(70)]);
+
+    add_recognitions(&machine, key, 1);
+    machine.hand_over_usage(now_ms);
+    let saved = machine.take_handed_over().into_iter();
+    assert_eq!(
+        Vec::from_iter(saved.map(|it| (it.number, it.first_attempt_clock_ms))),
+        [(1, 70), (2, 90)]
+    );
+    assert!(!machine.has_unconfirmed_usage());
+}
+
+#[test]
+fn work_goes_only_to_the_cluster_that_has_granted_its_call() {
+    let mut machine = machine_with_nodes(1);
+    let at_home = begin_call(&mut machine, 0, "home");
+    machine.set_cluster(1, 1, 0);
+    begin_call(&mut machine, 1, "lab");
+    add_recognitions(&machine, at_home, 1);
+    machine.begin_flush(2);
+    let [sent] = reported(&only_call(&mut machine)).to_vec().try_into().unwrap();
+    assert_eq!(sent.receipt, "lab");
+    let kept = machine.take_handed_over().into_iter();
+    let kept = Vec::from_iter(kept.map(|report| (report.cluster, report.items[0].receipt.clone())));
+    assert_eq!(kept, [(0, "home".into()), (0, "home".into())]);
+}

@@ -300,6 +300,9 @@ impl IssuedFiles {
                     "Add `--profile {profile}` to your commands, or set LEASEHOLD_PROFILE={profile}.\n"
                 )
             }
+            Some(_) if *role == Role::Engine.as_str() => {
+                "Give this folder to the engines.\n".to_owned()
+            }
             Some((profile, file)) => format!(
                 "{}: the profile `{profile}`. It works once these files are in ~/.config/leasehold\n",
                 file.display()

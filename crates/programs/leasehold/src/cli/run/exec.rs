@@ -10,12 +10,16 @@ use std::process::{Command, ExitCode};
 use anyhow::Context;
 use rustix::process::{Pid, Signal, set_parent_process_death_signal};
 
-use super::processes;
 use super::signals::PIPE_VARIABLE;
+use super::{processes, sigpipe};
 use crate::cli::print::{Code, print_notice};
 
 /// Marks the process that is to become the command.
 const EXEC_VARIABLE: &str = "LEASEHOLD_RUN_EXEC";
+/// With these, systemd names the process for which its sockets and its watchdog are meant.
+const PID_VARIABLES: [&str; 2] = ["LISTEN_PID", "WATCHDOG_PID"];
+/// In such a variable: the command's process, whose id is not known yet.
+const THE_COMMAND: &str = "leasehold-command";
 /// The codes of shells.
 const EXIT_NOT_EXECUTABLE: u8 = 126;
 const EXIT_NOT_FOUND: u8 = 127;
@@ -27,6 +31,17 @@ pub(super) fn spawn_command(work_pipe: &Path) -> io::Result<Pid> {
     Ok(Pid::from_child(&command.spawn()?))
 }
 
+/// Marks the variables that name this process, so that they will name the command.
+pub(super) fn note_own_variables(supervisor: &mut Command) {
+    replace_pid(supervisor, &std::process::id().to_string(), THE_COMMAND);
+}
+
+fn replace_pid(command: &mut Command, old: &str, new: &str) {
+    for name in PID_VARIABLES.into_iter().filter(|name| std::env::var(name).as_deref() == Ok(old)) {
+        command.env(name, new);
+    }
+}
+
 pub(super) fn is_to_become_command() -> bool {
     std::env::var_os(EXEC_VARIABLE).is_some()
 }
@@ -36,7 +51,9 @@ pub(super) fn become_command(command: &[OsString]) -> anyhow::Result<ExitCode> {
     let (program, words) = command.split_first().context("no command is given")?;
     // For the case that the launcher and the supervisor are both killed.
     let _ = set_parent_process_death_signal(Some(Signal::KILL));
-    let error = Command::new(program).args(words).env_remove(EXEC_VARIABLE).exec();
+    let mut command = Command::new(program);
+    replace_pid(&mut command, THE_COMMAND, &std::process::id().to_string());
+    let error = sigpipe::pass_on(&mut command).args(words).env_remove(EXEC_VARIABLE).exec();
     print_notice(Code::Failed, &format!("{} can't be started: {error}", program.display()));
     let is_missing = error.kind() == io::ErrorKind::NotFound;
     Ok(if is_missing { EXIT_NOT_FOUND } else { EXIT_NOT_EXECUTABLE }.into())

@@ -12,7 +12,7 @@
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::process::ExitStatusExt;
-use std::process::{ExitCode, ExitStatus};
+use std::process::{Command, ExitCode, ExitStatus};
 
 use anyhow::Context;
 use rustix::process::{
@@ -22,7 +22,7 @@ use signal_hook::iterator::SignalsInfo;
 use signal_hook::iterator::exfiltrator::WithRawSiginfo;
 
 use super::signals::{self, PIPE_VARIABLE, ReceivedSignal};
-use super::{exit_code, processes};
+use super::{exec, exit_code, notify_socket, processes};
 use crate::cli::print::{Code, print_notice};
 
 pub(super) fn launch() -> anyhow::Result<ExitCode> {
@@ -33,7 +33,12 @@ pub(super) fn launch() -> anyhow::Result<ExitCode> {
     // Children from before an `exec` of this program, such as the `tee` of a script's log.
     let strangers = processes::children();
     let (reader, mut writer) = io::pipe().context("no pipe can be created")?;
-    let supervisor = start_supervisor(&reader)
+    let mut supervisor = processes::this_program();
+    let _relay = notify_socket::relay_for(&mut supervisor).inspect_err(|error| {
+        print_notice(Code::Note, &format!("the command can't notify systemd: {error}"))
+    });
+    exec::note_own_variables(&mut supervisor);
+    let supervisor = start_supervisor(supervisor, &reader)
         .context("no second process can be started: check that /proc is mounted")?;
 
     let mut has_ctrl_c = false;
@@ -63,12 +68,12 @@ pub(super) fn launch() -> anyhow::Result<ExitCode> {
     Ok(exit_code(status))
 }
 
-fn start_supervisor(pipe: &impl AsRawFd) -> io::Result<Pid> {
+fn start_supervisor(mut command: Command, pipe: &impl AsRawFd) -> io::Result<Pid> {
     // An inherited descriptor would also reach the command.
     let pipe = std::fs::canonicalize("/proc/self")?.join(format!("fd/{}", pipe.as_raw_fd()));
     // Otherwise that folder is root's if this program's file has capabilities, or is not readable.
     set_dumpable_behavior(DumpableBehavior::Dumpable)?;
-    Ok(Pid::from_child(&processes::this_program().env(PIPE_VARIABLE, pipe).spawn()?))
+    Ok(Pid::from_child(&command.env(PIPE_VARIABLE, pipe).spawn()?))
 }
 
 /// The children of each process that is killed become ours, and are killed in turn.

@@ -6,20 +6,26 @@ mod exec;
 mod job;
 mod launcher;
 mod notices;
+mod notify_socket;
 mod processes;
 mod signals;
+mod sigpipe;
 mod site;
+mod state_dir;
 mod work_pipe;
 
 use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt;
+use std::path::PathBuf;
 use std::process::{ExitCode, ExitStatus};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clap::Args;
 use job::Job;
-use leasehold_client::{CheckError, CheckoutError, CheckoutOptions, Client, Guard};
+use leasehold_client::{
+    CheckError, CheckoutError, CheckoutOptions, Client, FlushError, Guard, UnconfirmedWork,
+};
 use leasehold_clock::Clock;
 use leasehold_display::reason_name;
 use leasehold_types::names::SiteName;
@@ -30,6 +36,7 @@ use work_pipe::WorkPipe;
 
 use super::Failure;
 use super::engine::{CheckoutArguments, elapsed_ms};
+use super::files::home_path_parser;
 use notices::queue_notice;
 
 #[derive(Debug, Args)]
@@ -38,6 +45,10 @@ pub(super) struct RunArguments {
     /// The site (data center) of this machine. Its nodes are asked first.
     #[arg(long, value_name = "NAME")]
     site: Option<SiteName>,
+    /// Where to save the work that no node confirms, for the next run to send. Default: a folder for the certificate's
+    /// name in ~/.local/state/leasehold.
+    #[arg(long, env = "LEASEHOLD_STATE_DIR", value_name = "DIR", value_parser = home_path_parser())]
+    state_dir: Option<PathBuf>,
     #[command(flatten)]
     checkout: CheckoutArguments,
     /// The command and its arguments.
@@ -124,23 +135,31 @@ pub(super) async fn run(mut arguments: RunArguments) -> Result<ExitCode, Failure
     Ok(outcome.code)
 }
 
-/// The search for a node of the own site uses up some of the wait.
+/// The search for a node of the own site has a checkout's time, and then uses up some of the wait.
 async fn connect(arguments: &mut RunArguments) -> Result<Client, Failure> {
     let mut config = arguments.checkout.connection.client_config().await?;
-    if let Some(site) = &arguments.site {
-        config.site = site.to_string();
-        let started_at = Instant::now();
+    config.site = arguments.site.as_ref().map_or_default(ToString::to_string);
+    if !config.site.is_empty() && config.endpoints.iter().all(|node| node.site != config.site) {
+        let (started_at, checkout_ms) = (Instant::now(), config.deadlines.checkout_ms);
         let wait_ms = &mut arguments.checkout.wait_ms;
         while let Err(failure) = site::add_own_node(&mut config).await {
-            if *wait_ms <= elapsed_ms(started_at) {
+            if wait_ms.saturating_add(checkout_ms) <= elapsed_ms(started_at) {
                 return Err(failure);
             }
-            queue_notice(&format!("{failure}; still waiting"));
+            if *wait_ms > 0 {
+                queue_notice(&format!("{failure}; still waiting"));
+            }
             tokio::time::sleep(RETRY_PAUSE).await;
         }
         *wait_ms = wait_ms.saturating_sub(elapsed_ms(started_at));
     }
-    Ok(Client::connect(&config).map_err(anyhow::Error::from)?)
+    let client = Client::connect(&config).map_err(anyhow::Error::from)?;
+    match &arguments.state_dir {
+        Some(folder) => client.set_state_dir(folder).context("--state-dir")?,
+        // A job without a writable home runs all the same.
+        None => drop(state_dir::default_for(&config.security).map(|it| client.set_state_dir(it))),
+    }
+    Ok(client)
 }
 
 async fn run_licensed(
@@ -176,17 +195,21 @@ async fn run_licensed(
 
 /// Waits until a node has the check-in and the usage.
 async fn check_in(client: &Client, has_usage: bool, signals: &mut Signals) {
-    let is_confirmed = tokio::select! {
-        is_confirmed = client.try_flush() => is_confirmed,
-        () = signals.next_stop() => false,
-        () = tokio::time::sleep(CHECKIN_TIMEOUT), if !has_usage => false,
+    let limit = if has_usage { Duration::MAX } else { CHECKIN_TIMEOUT };
+    let work = tokio::select! {
+        flushed = client.flush_within(limit) => match flushed {
+            Ok(()) => return,
+            Err(FlushError::Unconfirmed { work }) => work,
+            Err(error) => return queue_notice(&error.to_string()),
+        },
+        () = signals.next_stop() => client.save_work().await,
     };
-    if !is_confirmed {
-        queue_notice(if has_usage {
-            "no node has confirmed all of the work, so the vendor's bill may lack some"
-        } else {
-            "no node has confirmed the check-in, so the units are free when the license expires"
-        });
+    if matches!(work, UnconfirmedWork::None) {
+        queue_notice(
+            "no node has confirmed the check-in, so the units are free when the license expires",
+        );
+    } else {
+        queue_notice(&format!("no node has confirmed all of the work; {work}"));
     }
 }
 
@@ -197,7 +220,7 @@ async fn check_out(client: &Client, arguments: &CheckoutArguments) -> Result<Gua
     let options =
         CheckoutOptions { wait_ms: arguments.wait_ms, build_date: arguments.build_date.clone() };
     tokio::select! {
-        result = client.wait_for_license(tenant, &features, options) => result,
+        result = client.wait_for_license(tenant, &features, options, arguments.optional) => result,
         never = report_waiting(client), if arguments.wait_ms > 0 => match never {},
     }
 }

@@ -15,6 +15,7 @@ const SUPERVISOR_NAME: &str = "license-holder";
 pub(super) fn this_program() -> Command {
     let mut command = Command::new("/proc/self/exe");
     command.arg0(SUPERVISOR_NAME).args(std::env::args_os().skip(1));
+    super::sigpipe::pass_on(&mut command);
     command
 }
 

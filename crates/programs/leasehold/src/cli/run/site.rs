@@ -2,7 +2,7 @@
 
 use futures::future::select_ok;
 use leasehold_client::connection::Connection;
-use leasehold_client::{ClientConfig, Endpoint, unknown_site_warning};
+use leasehold_client::{ClientConfig, Deadlines, Endpoint, unknown_site_warning};
 use leasehold_wire::v1::EngineNode;
 
 use crate::cli::Failure;
@@ -46,7 +46,11 @@ pub(super) async fn add_own_node(config: &mut ClientConfig) -> Result<(), Failur
 async fn list_nodes_at_first_answering(
     config: &ClientConfig,
 ) -> Result<(String, Vec<EngineNode>), Failure> {
-    let nodes = Connection::to_all(config).map_err(anyhow::Error::from)?;
+    // When many jobs start together, their handshakes are slow, and beginning again would only add to that.
+    let checkout_ms = config.deadlines.checkout_ms;
+    let deadlines = Deadlines { connect_ms: checkout_ms, call_ms: checkout_ms, checkout_ms };
+    let config = ClientConfig { deadlines, ..config.clone() };
+    let nodes = Connection::to_all(&config).map_err(anyhow::Error::from)?;
     let requests = nodes.into_iter().map(|node| {
         Box::pin(async move {
             // After a timeout, the request reports it.

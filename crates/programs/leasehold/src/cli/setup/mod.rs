@@ -17,7 +17,8 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use clap::Args;
 use leasehold_authority::{Authorities, CERTIFICATE_MODE, KEY_MODE};
-use leasehold_server::config::read_vendor_key;
+use leasehold_client::NODES_FILE;
+use leasehold_server::config::{DEFAULT_ENGINES_PORT, read_vendor_key};
 use leasehold_transport::{Callers, Role};
 use leasehold_types::file_text::parse_output_path;
 use serde::Serialize;
@@ -175,6 +176,13 @@ impl Plan {
         };
         let granting = profile(nodes.iter().filter(|node| !node.host.is_witness).collect());
         let [engine, prometheus] = ["engine", "prometheus/certs"].map(|folder| out.join(folder));
+        let addresses =
+            nodes.iter().filter(|node| !node.host.is_witness).map(|NodeFile { host, .. }| {
+                format!("\"{}:{DEFAULT_ENGINES_PORT}\" = \"{}\"\n", host.name, host.site)
+            });
+        let sites = "# The site of each node, for engines. `leasehold setup` writes this file.\n"
+            .to_owned();
+        self.put(engine.join(NODES_FILE), sites + &addresses.collect::<String>(), CERTIFICATE_MODE);
         let clients = [
             (Role::Engine, "engine".to_owned(), Some(&engine), granting),
             (Role::Viewer, "prometheus".to_owned(), Some(&prometheus), profile(Vec::new())),

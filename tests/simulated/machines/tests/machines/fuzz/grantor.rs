@@ -119,6 +119,7 @@ fn checkout_item() -> impl Strategy<Value = CheckoutItem> {
             lines,
             wait_ms,
             engine_build: None,
+            is_optional: false,
             engine: EngineSlot::default(),
             tenant,
         },

@@ -229,7 +229,8 @@ async fn report_usage(cluster: &mut Cluster, overrun_ms: u64) {
         v1::FeatureUsage { feature: FEATURE.to_owned(), recognitions: 3, ..Default::default() };
     let item = v1::ReportItem { receipt: receipt.clone(), usage: vec![usage], overrun_ms };
     let engine_instance = leasehold_client::new_request_id().unwrap().to_vec().into();
-    let report = v1::ReportRequest { engine_instance, number: 1, items: vec![item], age_ms: 0 };
+    let report =
+        v1::ReportRequest { engine_instance, number: 1, items: vec![item], ..Default::default() };
     cluster.licensing_client(1).await.report(report).await.unwrap();
     let item = v1::CheckinItem { receipt, ..v1::CheckinItem::default() };
     let request = v1::CheckinRequest { items: vec![item], ..v1::CheckinRequest::default() };

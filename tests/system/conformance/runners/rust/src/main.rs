@@ -11,12 +11,12 @@ use std::collections::HashMap;
 use std::error::Error;
 use std::hint::black_box;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use leasehold_client::{
-    CheckError, CheckoutError, CheckoutOptions, Client, ClientConfig, ClientStatus, ClusterCheck,
-    Deadlines, Denial, Endpoint, Guard, GuardProbe, Observer, PolicyRule, Security, TlsFiles,
-    Usage, Use, VendorKeys, rule_name,
+    CheckError, CheckoutError, CheckoutOptions, Client, ClientConfig, ClientState, ClientStatus,
+    ClusterCheck, Deadlines, Denial, Endpoint, Guard, GuardProbe, Observer, PolicyRule, Security,
+    TlsFiles, Usage, Use, VendorKeys, rule_name,
 };
 use leasehold_clock::Clock;
 use tokio::runtime::Builder;
@@ -66,7 +66,7 @@ fn main() {
             runtime.block_on(engine.execute(&tokens)).unwrap_or_else(|| "ok".to_owned())
         );
     }
-    runtime.block_on(engine.close());
+    assert_eq!(runtime.block_on(engine.close("60000")), None);
 }
 
 impl RunnerEngine {
@@ -83,38 +83,31 @@ impl RunnerEngine {
                     Err(error) => return Some(format!("invalid {error}")),
                 }
             }
+            ["open-folder", folder, site, ref state_dir @ ..] => {
+                let opened = Client::open(folder, site).and_then(|client| {
+                    state_dir.iter().try_for_each(|folder| client.set_state_dir(folder))?;
+                    self.client = Some(client);
+                    Ok(())
+                });
+                return opened.err().map(|error| format!("invalid {error}"));
+            }
             ["check" | "checkout" | "start", ..] if self.client.is_none() => {
                 return Some("closed".to_owned());
             }
-            ["check"] => return Some(self.check().await),
-            ["checkout", name, ref terms @ ..] => {
-                self.start_checkout(name, terms);
+            [command @ ("checkout" | "optional"), name, ref terms @ ..] => {
+                self.start_checkout(name, terms, command == "optional");
                 return Some(self.await_checkout(name).await);
             }
-            ["start", name, ref terms @ ..] => self.start_checkout(name, terms),
+            ["start", name, ref terms @ ..] => self.start_checkout(name, terms, false),
             ["answer", name] => return Some(self.await_checkout(name).await),
             ["cancel", name] => self.pending_checkouts[name].abort(),
-            ["valid", name] => {
-                let is_valid = self.probes[name].probe.is_valid();
-                return Some(if is_valid { "yes" } else { "no" }.to_owned());
-            }
-            ["left", name] => return Some(self.probes[name].probe.left_ms().to_string()),
-            ["eviction", name] => return Some(describe_rule(self.probes[name].probe.eviction())),
-            ["changes", name] => {
-                let guard_number = self.probes[name].guard_number;
-                return Some(self.changes.0.lock().unwrap()[&guard_number].join(" "));
-            }
             ["report", name, feature, recognitions, syntheses, cpa_results] => {
                 return self.report(name, feature, [recognitions, syntheses, cpa_results]);
             }
             ["checkin", name] => drop(self.guards.remove(name)),
             ["checkin-wait", name] => self.guards.remove(name).unwrap().checkin().await.unwrap(),
-            ["counts"] => {
-                let ClientStatus { asking, active, lapsed, ending } = self.client().status().await;
-                return Some(format!("{asking} {active} {lapsed} {ending}"));
-            }
             ["flush"] => assert!(self.client().try_flush().await),
-            ["close"] => self.close().await,
+            ["close", ref ms @ ..] => return self.close(ms.first().unwrap_or(&"60000")).await,
             ["crowd", callers] => self.crowd(callers, "1").await,
             // For a language without `fork`, the suite only requires starting some program.
             ["fork", _] => assert!(std::process::Command::new("true").status().unwrap().success()),
@@ -129,9 +122,41 @@ impl RunnerEngine {
                 assert!((0..parse_number(times)).all(|_| black_box(guard).is_valid()));
                 return Some(started_at.elapsed().as_nanos().to_string());
             }
-            _ => return Some("unknown command".to_owned()),
+            _ => return Some(self.ask(tokens).await),
         }
         None
+    }
+
+    /// Runs a command that changes nothing.
+    async fn ask(&self, tokens: &[&str]) -> String {
+        match *tokens {
+            ["check"] => self.check().await,
+            ["sites"] => match self.client().check_sites().await {
+                Ok(sites) => {
+                    let sites = sites.iter().map(|it| format!("{} {}", it.site, it.reach.name()));
+                    Vec::from_iter(sites).join(" ")
+                }
+                Err(error) => format!("unavailable {error}"),
+            },
+            ["state"] => {
+                let ClientState { node, site, grants, denials, lapses, .. } =
+                    self.client().state().await;
+                format!("{node} {site} {grants} {denials} {lapses}")
+            }
+            ["counts"] => {
+                let ClientStatus { asking, active, lapsed, ending } = self.client().status().await;
+                format!("{asking} {active} {lapsed} {ending}")
+            }
+            ["valid", name] => {
+                if self.probes[name].probe.is_valid() { "yes" } else { "no" }.to_owned()
+            }
+            ["left", name] => self.probes[name].probe.left_ms().to_string(),
+            ["eviction", name] => describe_rule(self.probes[name].probe.eviction()),
+            ["changes", name] => {
+                self.changes.0.lock().unwrap()[&self.probes[name].guard_number].join(" ")
+            }
+            _ => "unknown command".to_owned(),
+        }
     }
 
     async fn crowd(&self, callers: &str, times: &str) {
@@ -180,7 +205,7 @@ impl RunnerEngine {
     }
 
     /// `terms` has the form `FEATURE=UNITS,... [TENANT]`.
-    fn start_checkout(&mut self, name: &str, terms: &[&str]) {
+    fn start_checkout(&mut self, name: &str, terms: &[&str], is_optional: bool) {
         let client = self.client();
         let lines = terms[0].to_owned();
         let tenant = terms[1..].concat();
@@ -188,7 +213,11 @@ impl RunnerEngine {
             let lines = lines.split(',').map(|line| line.split_once('=').unwrap());
             let lines: Vec<_> =
                 lines.map(|(feature, units)| (feature, parse_number(units))).collect();
-            client.checkout_for(&tenant, &lines, CheckoutOptions::default()).await
+            if is_optional {
+                client.checkout_optional(&tenant, &lines, CheckoutOptions::default()).await
+            } else {
+                client.checkout_for(&tenant, &lines, CheckoutOptions::default()).await
+            }
         });
         self.pending_checkouts.insert(name.to_owned(), started);
     }
@@ -207,13 +236,14 @@ impl RunnerEngine {
         }
     }
 
-    async fn close(&mut self) {
+    /// Returns the line to print if that fails.
+    async fn close(&mut self, limit_ms: &str) -> Option<String> {
         self.guards.clear();
-        if let Some(client) = self.client.take() {
-            assert!(client.try_flush().await);
-        }
         // The next client numbers its guards from the start.
         self.changes = Arc::default();
+        let limit = Duration::from_millis(parse_number(limit_ms));
+        let flushed = self.client.take()?.flush_within(limit).await;
+        flushed.err().map(|error| format!("unavailable {error}"))
     }
 }
 
@@ -226,7 +256,7 @@ fn describe_denial(denial: Denial) -> String {
         denial.rule().map(|rule| format!(" {}", describe_rule(Some(rule)))).unwrap_or_default();
     format!(
         "denied {} {} {} {} {} {}{rule}",
-        denial.reason.as_str_name().trim_start_matches("REASON_"),
+        denial.reason_name(),
         denial.retry_after_ms,
         denial.feature.unwrap_or_default(),
         denial.units_in_use,

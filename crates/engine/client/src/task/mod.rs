@@ -9,6 +9,8 @@
 //! A guard is the RAII handle that the engine (the program that needs licenses) holds for one
 //! checkout. In the machine's method names, a *call* is an RPC.
 
+mod work;
+
 use std::collections::HashMap;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -16,12 +18,13 @@ use std::time::Duration;
 
 use leasehold_clock::Clock;
 use leasehold_types::names::TenantName;
-use leasehold_wire::v1::{CheckoutLine, PolicyRule};
+use leasehold_wire::v1::{CheckoutLine, PolicyRule, ReportRequest};
 use tokio::sync::oneshot;
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, Sleep, sleep};
-use tonic::Code;
+use work::FlushWaiter;
 
+use crate::backlog::Backlog;
 use crate::client::ClientStatus;
 use crate::connection::{CallError, Connection};
 use crate::error::{CheckinError, CheckoutError, Denial};
@@ -30,9 +33,10 @@ use crate::guard::{Guard, GuardProbe, GuardState};
 use crate::mailbox::{CheckoutResult, CheckoutTicket, ClientRequest, Inbox, Recipient, ResultSink};
 use crate::nodes::{NodeConnections, NodeNews};
 use crate::observer::{Observer, Use};
+use crate::state::StateTracker;
 use crate::state_machine::{
-    CheckoutKey, CheckoutTerms, ClientMachine, ClientNotice, FlushBarrier, MAX_PENDING_CHECKOUTS,
-    OutgoingRpc, ReportAnswer, RpcAnswers, RpcFailure, RpcId, RpcItems,
+    CheckoutKey, CheckoutTerms, ClientMachine, ClientNotice, MAX_PENDING_CHECKOUTS, OutgoingRpc,
+    RpcAnswers, RpcFailure, RpcId, RpcItems,
 };
 
 /// The longest sleep. Tokio's timers stop while the host is suspended, but licenses keep expiring.
@@ -67,7 +71,9 @@ pub(crate) struct ClientTask {
     abort_handles: HashMap<RpcId, oneshot::Sender<!>>,
     guards: HashMap<CheckoutKey, GuardEntry>,
     /// The callers of `Client::flush` that wait for an answer.
-    flush_waiters: Vec<(FlushBarrier, oneshot::Sender<bool>)>,
+    flush_waiters: Vec<FlushWaiter>,
+    backlog: Backlog,
+    tracker: StateTracker,
     /// Whether a node has rejected some usage since the last flush.
     has_uncounted_usage: bool,
     has_logged_invalid_tenant: bool,
@@ -95,6 +101,8 @@ enum ClientTaskInput {
     Request(ClientRequest),
     Completion(RpcCompletion),
     NodeNews(NodeNews),
+    /// With the numbers of the reports that nodes have answered.
+    BacklogPassEnded(Vec<u64>),
     /// A timer of the state machine may be due.
     Wake,
 }
@@ -108,6 +116,8 @@ impl ClientTask {
         inbox: Inbox,
     ) -> Self {
         Self {
+            tracker: StateTracker::new(&machine),
+            backlog: Backlog::default(),
             machine,
             nodes,
             clock,
@@ -155,11 +165,6 @@ impl ClientTask {
                 yield_now().await;
             }
         }
-        if self.machine.has_unacknowledged_report() {
-            tracing::error!(
-                "no node has confirmed this engine's last report of its work: the vendor's bill may lack it"
-            );
-        }
     }
 
     async fn next_input(&mut self, mut timer: Pin<&mut Sleep>) -> ClientTaskInput {
@@ -179,6 +184,7 @@ impl ClientTask {
             Some(news) = self.nodes.next_news() => ClientTaskInput::NodeNews(news),
             Some(Ok(completion)) = self.in_flight_rpcs.join_next() => ClientTaskInput::Completion(completion),
             Some(request) = self.inbox.next() => ClientTaskInput::Request(request),
+            Some(answered) = self.backlog.next_pass_end() => ClientTaskInput::BacklogPassEnded(answered),
             () = timer => ClientTaskInput::Wake,
         }
     }
@@ -210,6 +216,8 @@ impl ClientTask {
 
     fn handle(&mut self, input: ClientTaskInput) {
         self.now_ms = self.clock.now();
+        let (cluster, clock_ms) = self.nodes.dialer.cluster.in_use();
+        self.machine.set_cluster(self.now_ms, cluster, clock_ms);
         match input {
             ClientTaskInput::Request(request) => self.handle_request(request),
             ClientTaskInput::Completion((rpc_id, result)) => {
@@ -219,6 +227,9 @@ impl ClientTask {
             ClientTaskInput::NodeNews(news) => {
                 self.nodes.apply(self.now_ms, news, &mut self.machine);
                 self.machine.tick(self.now_ms);
+            }
+            ClientTaskInput::BacklogPassEnded(answered) => {
+                self.backlog.on_pass_ended(self.now_ms, &answered)
             }
             ClientTaskInput::Wake => self.machine.tick(self.now_ms),
         }
@@ -252,6 +263,8 @@ impl ClientTask {
     /// If the caller is gone, the guard is dropped, which checks it in.
     fn answer(&mut self, (ticket, recipient): (CheckoutTicket, Recipient), result: CheckoutResult) {
         self.tickets.remove(&ticket);
+        let totals = &mut self.tracker.totals;
+        *if result.is_ok() { &mut totals.grants } else { &mut totals.denials } += 1;
         match recipient {
             Recipient::Future(reply) => drop(reply.send(result)),
             Recipient::Sink => self.sink_results.push((ticket, result)),
@@ -307,8 +320,14 @@ impl ClientTask {
             ClientRequest::PlanCheck { reply } => {
                 let _ = reply.send(self.nodes.plan_check(self.machine.router().order()));
             }
-            ClientRequest::Flush { reply } => {
-                self.flush_waiters.push((self.machine.begin_flush(self.now_ms), reply));
+            ClientRequest::PlanSiteCheck { reply } => {
+                let _ = reply.send(self.nodes.plan_site_check(self.machine.router().order()));
+            }
+            ClientRequest::SetStateDir(folder) => self.backlog.state_dir = Some(folder),
+            ClientRequest::Flush { reply } => self.begin_flush(reply),
+            ClientRequest::PlanSave { reply } => drop(reply.send(self.plan_save())),
+            ClientRequest::State { reply } => {
+                drop(reply.send(self.tracker.state(&self.machine, &self.nodes)))
             }
             ClientRequest::Status { reply } => {
                 let [asking, active, lapsed, ending] = self.machine.counts();
@@ -339,7 +358,9 @@ impl ClientTask {
             self.abort_handles.remove(&rpc_id);
         }
         self.failure_reporter.poll(now_ms, &mut self.machine, &self.nodes);
-        self.complete_flushes(now_ms);
+        self.tracker.follow(&self.machine, &self.nodes);
+        self.poll_backlog();
+        self.complete_flushes();
     }
 
     fn spawn_rpc(&mut self, rpc: OutgoingRpc) {
@@ -351,21 +372,6 @@ impl ClientTask {
         } else {
             // Spawning copies a future several times, and this one is large.
             self.in_flight_rpcs.spawn(Box::pin(send_rpc(connection, rpc)));
-        }
-    }
-
-    /// Replies to each caller of `Client::flush` whose check-ins and usage reports have ended.
-    fn complete_flushes(&mut self, now_ms: u64) {
-        let has_uncounted_usage = self.has_uncounted_usage;
-        for (mut barrier, reply) in std::mem::take(&mut self.flush_waiters) {
-            match self.machine.poll_flush(now_ms, &mut barrier) {
-                _ if reply.is_closed() => {}
-                None => self.flush_waiters.push((barrier, reply)),
-                Some(is_answered) => {
-                    self.has_uncounted_usage = false;
-                    let _ = reply.send(is_answered && !has_uncounted_usage);
-                }
-            }
         }
     }
 
@@ -381,6 +387,7 @@ impl ClientTask {
                 self.notify_observer(&Use::Extended { guard: key, at_ms, valid_until_ms });
             }
             ClientNotice::Lapsed { key, since_ms, denied } => {
+                self.tracker.totals.lapses += u64::from(denied.is_none());
                 self.notify_lapsed(key, since_ms, denied.as_ref());
             }
             ClientNotice::Refused { key, mut error } => {
@@ -518,15 +525,15 @@ async fn send_rpc(connection: Arc<Connection>, rpc: OutgoingRpc) -> RpcCompletio
             let result = connection.is_serving(rpc.deadline_ms).await;
             result.map(|is_serving| RpcAnswers::Health { is_serving })
         }
-        RpcItems::Report { number, items, age_ms } => {
-            match connection.report(number, items, age_ms).await {
-                Ok(response) => Ok(RpcAnswers::Report(ReportAnswer::Counted(response))),
-                // A retry can't repair an invalid report, so treat the error as an answer.
-                Err(CallError { code: Code::InvalidArgument, detail, .. }) => {
-                    Ok(RpcAnswers::Report(ReportAnswer::Refused { detail }))
-                }
-                Err(error) => Err(error),
-            }
+        RpcItems::Report { number, items, age_ms, first_attempt_clock_ms } => {
+            let request = ReportRequest {
+                number,
+                items,
+                age_ms,
+                first_attempt_clock_ms,
+                ..Default::default()
+            };
+            connection.report(request, None).await.map(RpcAnswers::Report)
         }
     };
     (rpc.id, result.map_err(|error| to_rpc_failure(&error)))
