@@ -126,10 +126,14 @@ fn released_program() -> PathBuf {
 
 /// Fills the log, so that a new node needs a snapshot. Each request is a log entry.
 async fn force_log_compaction(cluster: &mut Cluster, leader: u64) {
-    let peer_address = cluster.layout(leader).ports.peers.to_string();
-    let request = SetNodeAddressRequest { node_id: leader, peer_address, reason: String::new() };
+    let own = cluster.layout(leader).ports.peers;
     let mut admin = cluster.admin_client(leader).await;
+    // Only a change is an entry, and a node purges its log in batches of 256.
     for _ in 0..2 * ENTRIES_PER_SNAPSHOT {
-        admin.set_node_address(request.clone()).await.unwrap();
+        for peer_address in [format!("localhost:{}", own.port()), own.to_string()] {
+            let request =
+                SetNodeAddressRequest { node_id: leader, peer_address, reason: String::new() };
+            admin.set_node_address(request).await.unwrap();
+        }
     }
 }
