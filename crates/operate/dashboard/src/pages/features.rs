@@ -93,7 +93,7 @@ pub(super) fn unit_cells(context: &PageContext, units: &FeatureAvailability) -> 
         with_note(
             reported(units.in_use),
             units.in_use_on_closed_sets,
-            "from sets that grant no more",
+            "that belong to inactive sets",
         ),
         with_note(free, units.free_reserved.min(units.free), "reserved"),
     ]

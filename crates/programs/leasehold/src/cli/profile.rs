@@ -213,7 +213,7 @@ pub(super) fn flag_or_profile<Value: Clone>(option: &str, value: &Value, profile
 
 /// Whether an option is on the command line. The parsed value can't tell, because clap also takes
 /// values from environment variables. Those must not override the profile, because they may have
-/// been set for another cluster. What follows `--` belongs to the command of `leasehold run`.
+/// been set for another cluster. Arguments after `--` are ignored: `leasehold run` passes them to its command.
 pub(super) fn is_on_command_line(option: &str) -> bool {
     let mut arguments = std::env::args_os().skip(1).take_while(|argument| argument != "--");
     arguments.any(|argument| argument.to_string_lossy().split('=').next() == Some(option))

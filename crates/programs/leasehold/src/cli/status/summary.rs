@@ -194,7 +194,7 @@ fn feature_note(units: &FeatureAvailability) -> String {
     }
     let notes = [
         (units.frozen.saturating_add(units.held_back), "frozen after a failover"),
-        (units.in_use_on_closed_sets, "in use are from sets that grant no more"),
+        (units.in_use_on_closed_sets, "in use belong to inactive sets"),
         (units.free_reserved.min(units.free), "of the free are reserved"),
         (units.waiting, "waited for"),
         (units.from_burst_sets, "are billed by use"),
