@@ -220,16 +220,22 @@ impl Grantor {
         Ok(attributed)
     }
 
-    /// Counts a denial. Usage is kept separately for production and backup sets, but a request
-    /// names only a feature. So all denials are attributed to production sets.
+    /// Counts a denial for the metrics, which count each attempt.
     pub(crate) fn count_denial(&mut self, denial: &Denial) {
         *self.observed.counters.denied.entry(denial.reason).or_default() += 1;
-        let Some(feature) = &denial.feature else { return };
-        let Some(counters) = self.observed.counters.features.get_mut(feature) else { return };
-        if denial.rule.is_some_and(|rule| !rule.shows_demand()) {
-            return;
+        let counters =
+            wanted_feature(denial).and_then(|it| self.observed.counters.features.get_mut(it));
+        if let Some(counters) = counters {
+            counters.denied += 1;
         }
-        counters.denied += 1;
+    }
+
+    /// Counts a denied checkout in the usage. That is kept separately for production and backup sets, but a request
+    /// names only a feature. So all denials are attributed to production sets.
+    pub(crate) fn meter_denial(&mut self, denial: &Denial) {
+        let known =
+            wanted_feature(denial).filter(|it| self.observed.counters.features.contains_key(*it));
+        let Some(feature) = known else { return };
         let counter = if denial.is_by_failure() {
             // Such a denial shows no need for more licenses.
             Some(UsageCounter::DeniedByFailure)
@@ -245,6 +251,11 @@ impl Grantor {
             );
         }
     }
+}
+
+/// The feature for which the denial shows a demand.
+fn wanted_feature(denial: &Denial) -> Option<&FeatureId> {
+    denial.feature.as_ref().filter(|_| denial.rule.is_none_or(|rule| rule.shows_demand()))
 }
 
 /// The capacity of the deduplicator: 3,000 check-ins a second for a minute, at about 50 bytes each.

@@ -324,7 +324,10 @@ impl Grantor {
             ..self.observed.new_call(now, CallFailure::Denied, key, engine, lines)
         };
         match self.observed.denial_repeats.classify(now.steady, key, denial.reason) {
-            Repeat::First => return self.observed.log_failure(now, call, evidence),
+            Repeat::First => {
+                self.meter_denial(denial);
+                return self.observed.log_failure(now, call, evidence);
+            }
             Repeat::Again { times } => {
                 self.observed
                     .activity

@@ -211,6 +211,9 @@ fn requests_and_denials_are_counted_by_feature() {
     assert_eq!((counters_of("cpa").requested, counters_of("cpa").denied), (2, 1));
     assert_eq!((counters_of("asr.tier1").requested, counters_of("asr.tier1").denied), (1, 0));
     assert_eq!(status.report.denied.values().collect::<Vec<_>>(), [&1]);
+    // While units are frozen, an SDK repeats a denied request.
+    let repeated = fixture.checkout(2, &[("cpa", 5), ("asr.tier1", 1)]);
+    fixture.expect_denial(repeated);
     assert_eq!(fixture.counted_usage("cpa").get(UsageCounter::DeniedExhausted), 1);
 }
 
