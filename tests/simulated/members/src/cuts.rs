@@ -27,8 +27,10 @@ pub enum CutBug {
 const LAYOUTS: [&[&str]; 2] =
     [&["east", "east", "west", "west", "witness"], &["east", "west", "central"]];
 const SECOND: Duration = Duration::from_secs(1);
-/// A second later, all nodes must have found the new leader. SDKs try for 5 s.
-const HAND_OVER_TIME: Duration = Duration::from_secs(3);
+/// A leader that still gets answers notices a cut only when two heartbeats are missing. Its two surveys then take a second.
+const HAND_OVER_TIME: Duration = Duration::from_millis(3_500);
+/// By then, all nodes must have found the new leader. SDKs try for 5 s.
+const SERVICE_TIME: Duration = Duration::from_secs(4);
 /// Longer than a checkout's TTL, and than a witness keeps the lead.
 const LONGEST_PHASE_MS: u64 = 70_000;
 /// One seed in 64 has about an hour of cuts.
@@ -103,7 +105,7 @@ impl MembersWorld {
         self.network.cut_lines(cut);
         sleep(HAND_OVER_TIME).await;
         let early_leader = self.leading_site();
-        sleep(SECOND).await;
+        sleep(SERVICE_TIME - HAND_OVER_TIME).await;
         self.engines.take_leaderless_denials();
         sleep(cut_time).await;
         let denials = self.engines.take_leaderless_denials();

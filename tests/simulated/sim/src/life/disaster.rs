@@ -20,21 +20,28 @@ pub(super) struct Forecast {
     /// Units that wait for old receipts, or whose call has taken a substitute. They are not counted on, but may
     /// be free in time.
     held_back: u64,
+    /// The frozen units that a quorum frees before the simulator counts.
+    unfrozen: u64,
 }
 
 impl Forecast {
-    /// What is left for new callers.
+    /// What is left for new callers at once.
     pub(super) fn spare_units(&self) -> u64 {
+        self.spare_units_with(0)
+    }
+
+    fn spare_units_with(&self, more: u64) -> u64 {
         let LossImpact { in_use, stranded, switching, free, backup, .. } = self.impact;
-        (free + backup).saturating_sub(in_use + stranded + switching)
+        (free + backup + more).saturating_sub(in_use + stranded + switching)
     }
 
     /// A call that switches its units may also lose the race for them, and keep its old ones.
     fn allows(&self, lost_calls: u64, spare_units: u64) -> bool {
         let uncovered = self.impact.unreplaced_units();
         let uncertain = self.held_back + self.impact.switching;
+        let spare = self.spare_units_with(self.unfrozen);
         (uncovered.saturating_sub(uncertain)..=uncovered).contains(&lost_calls)
-            && (self.spare_units()..=self.spare_units() + uncertain).contains(&spare_units)
+            && (spare..=spare + uncertain).contains(&spare_units)
     }
 }
 
@@ -52,7 +59,9 @@ impl TwoSites {
         let held_back =
             reports.values().flat_map(|report| report.held_back.values()).sum::<u64>() + superseded;
         let reports = reports.iter().map(|(node, report)| (*node, report)).collect();
-        Forecast { impact: scenario.impact_by_feature(&reports)[FEATURE], held_back }
+        let impact = scenario.impact_by_feature(&reports)[FEATURE];
+        let unfrozen = if scenario.keeps_quorum { impact.frozen } else { 0 };
+        Forecast { impact, held_back, unfrozen }
     }
 
     pub(super) fn lose_site(&mut self, event_counts: &mut EventCounts) -> Verdict {
