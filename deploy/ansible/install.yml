@@ -1,5 +1,5 @@
-# Installs a cluster, or adds the inventory's new hosts to it. It restarts no node, so a running node uses a new
-# package or setting only after patch.yml. Only the first run needs the activation code.
+# Installs a cluster, or adds the inventory's new hosts to it. It also gives the nodes each step of a rotation. It
+# restarts no node, so a running node uses a new package or setting only after patch.yml. Only the first run needs the activation code.
 #
 #   ansible-playbook -i inventory.yml install.yml -e leasehold_activation_code=CODE
 - name: Install Leasehold
@@ -9,7 +9,6 @@
   tasks:
     # Before `setup`, which would make new secrets if the folder is missing.
     - ansible.builtin.import_tasks: tasks/same-cluster.yml
-      vars: { new_secret: "{{ leasehold_folder }}/cluster.secret" }
 
     - name: Write the cluster's files
       ansible.builtin.command: >-
@@ -21,6 +20,11 @@
       run_once: true
       register: setup
       changed_when: setup.rc == 0 and (setup.stdout | from_json).changed
+
+    - name: Show its warnings
+      ansible.builtin.debug: { msg: "{{ setup.stderr_lines | map('from_json') | map(attribute='message') }}" }
+      run_once: true
+      when: setup.stderr | default("") | length > 0
 
     - ansible.builtin.import_tasks: tasks/files.yml
 

@@ -6,6 +6,7 @@ leasehold:
     leasehold_package: "{{ inventory_dir }}/leasehold.deb"
     leasehold_vendor_key: "{{ inventory_dir }}/vendor.public.pem"
     # `leasehold setup` writes this folder. To configure a node, edit nodes/HOST/node.toml there, and run patch.yml.
+    # To patch a cluster that has no such folder, write "".
     leasehold_folder: "{{ inventory_dir }}/cluster"
     leasehold_vendor_url: https://licenses.vendor.example
     leasehold_profile: production

@@ -8,6 +8,16 @@ rule_files:
 evaluation_interval: 10s
 
 tests:
+  - name: Prometheus can't read its certificates, so the job has no target
+    interval: 10s
+    input_series:
+      - { series: 'up{job="prometheus",instance="localhost"}', values: '1x40' }
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 6m
+        exp_samples:
+          - { labels: 'ALERTS{alertname="LeaseholdNoTargets",alertstate="firing",severity="warning"}', value: 1 }
+
   # ---- Nothing fires -----------------------------------------------------------------------------
   - name: 40 minutes of health, in which west is restarted and the leader moves three times
     interval: 10s

@@ -196,6 +196,15 @@ groups:
   - name: leasehold-nodes
     interval: 10s
     rules:
+      - alert: LeaseholdNoTargets
+        # A job without targets has no `up`, so no other alert could fire.
+        expr: absent(up{job=~"leasehold.*"}) unless on () {__name__=~"leasehold_.+"}
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          runbook_url: '{{ or $externalLabels.leaseholdManual "file:///usr/share/doc/leasehold" }}/troubleshooting.md#leaseholdnotargets'
+          summary: Prometheus scrapes no node of Leasehold
+          description: No other alert can fire. Prometheus's log says whether it can read its certificates and targets.
       - alert: LeaseholdClustersShareJob
         expr: count by (job) (group by (job, cluster_id) (leasehold_cluster_info)) > 1
         for: 15m
@@ -271,7 +280,7 @@ groups:
           runbook_url: '{{ or $externalLabels.leaseholdManual "file:///usr/share/doc/leasehold" }}/troubleshooting.md#leaseholdbackupfileold'
           summary: "No backup was saved for {{ $value | humanizeDuration }}"
           description: >-
-            A restore would forget all changes since then. `leasehold status` says why the nodes save none.
+            A restore would forget all changes since then. Backups in a data directory don't count.
       - alert: LeaseholdUnitsWithheld
         expr: >-
           max by (job, member, member_site) (

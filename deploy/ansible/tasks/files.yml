@@ -16,7 +16,7 @@
       when: package_file.endswith(".rpm")
 
     # A node that starts after a power cut reads whatever is in /etc/leasehold, so only checked files get there.
-    - when: not ansible_check_mode
+    - when: leasehold_folder | length > 0 and not ansible_check_mode
       block:
         - name: Make a folder for the check
           ansible.builtin.tempfile: { state: directory, prefix: leasehold- }
@@ -52,3 +52,4 @@
     - name: Copy the configuration and the secret
       ansible.builtin.copy: { src: "{{ node_folder }}", dest: /etc/leasehold/, group: leasehold, mode: "0640" }
       diff: false
+      when: leasehold_folder | length > 0

@@ -102,7 +102,8 @@ spread:
 #   kubectl create secret generic my-cluster --from-file cluster/cluster.secret --from-file cluster/ca.pem
 #   kubectl create secret generic my-authority --from-file cluster/authority.secret
 secrets:
-  # Your Secret with the keys `cluster.secret` and `ca.pem`. Nodes issue their certificates with it.
+  # Your Secret with the keys `cluster.secret` and `ca.pem`, and `revoked` if you have that file. Nodes issue their
+  # certificates with it.
   cluster: ""
   # Your Secret with the key `authority.secret`, which can issue certificates for administrators. Only the
   # jobs that enroll and save backups mount it. Without those jobs, you can keep it out of Kubernetes.
@@ -147,7 +148,7 @@ restore:
   file: ""
   # The cluster's id.
   confirm: ""
-  # More options for `leasehold backup restore`, such as [--longest-checkout=122s].
+  # More options for `leasehold backup restore`, such as [--longest-checkout=122s], or [--force] for a file that is not the latest.
   options: []
 
 # Each node serves the dashboard with TLS on port 7404, behind the Service NAME-dashboard. The nodes'

@@ -21,8 +21,8 @@ postgresql:
   # The URL's key in that Secret.
   key: url
 
-# Whether `helm install` creates the database. An upgrade never does. With Argo CD or `helm template`, set this to
-# false after the first run.
+# Whether `helm install` creates the database. An upgrade does so only if that has failed. With Argo CD or
+# `helm template`, set this to false after the first run.
 createDatabase: true
 
 # The volume for SQLite, which doesn't work on NFS. `helm uninstall` keeps it.

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use leasehold_transport::{Identity, TlsFiles};
+use leasehold_types::certificate::BACKDATING_S;
 use rcgen::string::Ia5String;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType,
@@ -63,11 +64,10 @@ pub enum IssueError {
 }
 
 impl ValidityPeriod {
-    /// Valid for `days` days from now. It begins an hour ago, so that a clock that is a little
-    /// behind accepts the certificate.
+    /// Valid for `days` days from now. It begins [`BACKDATING_S`] ago.
     #[must_use]
     pub fn days(days: u32) -> Self {
-        let from = SystemTime::now() - Duration::from_hours(1);
+        let from = SystemTime::now() - Duration::from_secs(BACKDATING_S);
         Self { from, until: SystemTime::now() + Duration::from_secs(u64::from(days) * 86_400) }
     }
 }

@@ -1,8 +1,12 @@
 //! Issues a node's own certificate from the cluster's secret, and renews it. The certificate and its
 //! key exist only in memory, so each start makes new ones.
+//!
+//! A node that has had a lease keeps its cluster's authorities: it ignores a secret that has none of them, which would
+//! lock out all engines. Until then it accepts any secret, because a restore and the repair of a wrong file need that.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
@@ -18,12 +22,15 @@ pub struct NodeIssuer {
     hosts: Vec<String>,
     lifetime: Duration,
     last: Mutex<Option<Issuance>>,
+    is_pinned: AtomicBool,
 }
 
 /// A certificate, and what it was made from.
 struct Issuance {
     secret: Vec<u8>,
     authorities: Authorities,
+    /// `secret` is that of another cluster, and `authorities` are from an earlier one.
+    is_secret_ignored: bool,
     at: SystemTime,
     credentials: IssuedCredentials,
 }
@@ -43,13 +50,31 @@ impl NodeIssuer {
         hosts.extend(LOOPBACK_HOSTS.map(str::to_owned));
         hosts.sort();
         hosts.dedup();
-        Self { secret_file, identity, hosts, lifetime, last: Mutex::new(None) }
+        Self {
+            secret_file,
+            identity,
+            hosts,
+            lifetime,
+            last: Mutex::new(None),
+            is_pinned: false.into(),
+        }
+    }
+
+    /// The cluster has accepted the present secret. From now on, only its rotations replace it.
+    pub fn pin_authorities(&self) {
+        self.is_pinned.store(true, Ordering::Relaxed);
     }
 
     /// The state of the last valid secret. This reads no file.
     pub fn rotation_state(&self, callers: Callers) -> Option<RotationState> {
         let last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         last.as_ref()?.authorities.rotation_state(callers)
+    }
+
+    /// Whether the file has the secret of another cluster. This reads no file.
+    pub fn ignores_its_file(&self) -> bool {
+        let last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        last.as_ref().is_some_and(|last| last.is_secret_ignored)
     }
 
     fn credentials_at(&self, now: SystemTime) -> Result<IssuedCredentials, SecretError> {
@@ -62,10 +87,21 @@ impl NodeIssuer {
                 return Ok(last.credentials.clone());
             }
         }
-        let authorities = Authorities::parse(&self.secret_file, &secret, Callers::Nodes)?;
+        let written = Authorities::parse(&self.secret_file, &secret, Callers::Nodes)?;
+        let is_pinned = self.is_pinned.load(Ordering::Relaxed);
+        let in_use = last.as_ref().filter(|_| is_pinned).map(|last| &last.authorities);
+        let kept = in_use.filter(|in_use| !in_use.shares_authority_with(&written)).cloned();
+        let is_secret_ignored = kept.is_some();
+        if is_secret_ignored {
+            let file = self.secret_file.display();
+            tracing::error!(
+                "{file} is the secret of another cluster, so this node keeps its own until it restarts"
+            );
+        }
+        let authorities = kept.unwrap_or(written);
         let credentials = self.issue(&authorities, now)?;
-        *last = Some(Issuance { secret, authorities, at: now, credentials: credentials.clone() });
-        Ok(credentials)
+        let issuance = Issuance { secret, authorities, is_secret_ignored, at: now, credentials };
+        Ok(last.insert(issuance).credentials.clone())
     }
 
     fn issue(
@@ -139,6 +175,26 @@ mod tests {
         assert!(is_renewed_at(now) && !is_renewed_at(now));
         write_new_secret(&file, 0o640);
         assert!(is_renewed_at(now));
+    }
+
+    #[test]
+    fn the_secret_of_another_cluster_is_ignored_once_the_authorities_are_pinned() {
+        let home = tempfile::tempdir().unwrap();
+        let file = home.path().join("cluster.secret");
+        write_new_secret(&file, 0o640);
+        let issuer = issuer_for(&file);
+        let wrong = issuer.current().unwrap();
+        write_new_secret(&file, 0o640);
+        let (own_secret, own) = (fs::read(&file).unwrap(), issuer.current().unwrap());
+        assert_ne!(own.client_authorities, wrong.client_authorities);
+        issuer.pin_authorities();
+        write_new_secret(&file, 0o640);
+        let renewed = issuer.credentials_at(SystemTime::now() + 31 * DAY).unwrap();
+        assert!(issuer.ignores_its_file() && renewed.certificate != own.certificate);
+        assert_eq!(renewed.client_authorities, own.client_authorities);
+        assert_ne!(issuer_for(&file).current().unwrap().client_authorities, own.client_authorities);
+        fs::write(&file, own_secret).unwrap();
+        assert!(issuer.current().is_ok() && !issuer.ignores_its_file());
     }
 
     #[test]

@@ -38,7 +38,7 @@ struct StoredAuthority {
 pub enum SecretError {
     #[error(
         "{} can't be read ({error}): check the path, and that this user may read it. \
-         `leasehold certs secret` makes the file",
+         `leasehold setup` makes the file",
         file.display()
     )]
     Unreadable { file: PathBuf, error: io::Error },
@@ -50,7 +50,7 @@ pub enum SecretError {
     OpenToEveryone { file: PathBuf, mode: u32 },
     #[error(transparent)]
     Malformed(#[from] TlsError),
-    #[error("{} is not the file {expected} of `leasehold certs secret`: {reason}", file.display())]
+    #[error("{} is not a cluster's file {expected}: {reason}", file.display())]
     OtherFile { file: PathBuf, expected: &'static str, reason: &'static str },
     #[error("the files in {} are those of different clusters", folder.display())]
     DifferentClusters { folder: PathBuf },
@@ -91,10 +91,10 @@ impl Authorities {
         }
     }
 
-    /// Whether `subject` is that of a cluster's authority for `callers`, and not of a company's own CA.
+    /// Whether the certificate is that of a cluster's authority, and not of a company's own CA.
     #[must_use]
-    pub fn is_subject_for(callers: Callers, subject: &str) -> bool {
-        subject.contains(name_prefix(callers))
+    pub fn is_authority_of_a_cluster(certificate: &[u8]) -> bool {
+        StoredAuthority::parse(certificate, &[]).is_some()
     }
 
     /// Reads the file that has the key for `callers`.
@@ -179,6 +179,28 @@ impl Authorities {
         let certificate = first.map(|entry| entry.certificate.clone()).unwrap_or_default();
         let key = first.and_then(|entry| entry.key.as_deref()).unwrap_or_default();
         CertificateAuthority::from_pem(certificate, key)
+    }
+
+    /// Whether `subject` is that of one of these authorities.
+    #[must_use]
+    pub fn has_subject(&self, subject: &str) -> bool {
+        self.entries.iter().any(|entry| entry.subject == subject)
+    }
+
+    /// Whether the authority that signs for clients has issued this certificate.
+    #[must_use]
+    pub fn is_of_client_signer(&self, certificate: &[u8]) -> bool {
+        let issuer = X509Certificate::from_der(certificate).map(|(_, it)| it.issuer().to_string());
+        self.all_for(Callers::Clients)
+            .next()
+            .is_some_and(|ca| issuer.is_ok_and(|it| it == ca.subject))
+    }
+
+    /// Each step of a rotation has this in common with the step before.
+    pub(crate) fn shares_authority_with(&self, other: &Self) -> bool {
+        self.entries
+            .iter()
+            .any(|own| other.entries.iter().any(|it| it.certificate == own.certificate))
     }
 
     /// The whole days until the authority that signs for `callers` expires.

@@ -44,7 +44,7 @@ pub use certificates::pem::{parse_certificates, parse_private_keys};
 pub use certificates::registry::ClientRegistry;
 pub use certificates::source::{PemSource, explain_tilde, redacted};
 pub use connection::{ClientCertificate, Connection, PeerInfo, Socket};
-pub use connector::diagnosis::{TlsFault, UnverifiedCertificate, answers_tls};
+pub use connector::diagnosis::{TlsFault, UnverifiedCertificate, is_dns_name};
 pub use connector::peer::{PeerConnectError, PeerConnector, PeerMismatch};
 pub use connector::progress::ProgressChannel;
 pub use connector::watched::{

@@ -61,10 +61,22 @@ impl PeerCertificate {
     }
 }
 
+/// A client's certificate begins so long before it is issued, so that a clock that is a little behind accepts it.
+pub const BACKDATING_S: u64 = 3_600;
+
 /// The steps that replace an authority. All nodes must have the result of one step before any gets
 /// that of the next.
 #[derive(
-    Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum_macros::IntoStaticStr,
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    strum_macros::IntoStaticStr,
 )]
 #[strum(serialize_all = "snake_case")]
 pub enum RotationStep {

@@ -44,12 +44,15 @@ pub struct SeenCertificate {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AccessReport {
-    /// The most urgent of those that need a renewal, or were rejected lately.
+    /// The most urgent of those that need a renewal, were rejected lately, or show that a revoked administrator is back.
     pub certificates: Vec<SeenCertificate>,
     pub accepts_anonymous_engines: bool,
     /// Both are `None` without a cluster secret.
     pub node_authority: Option<RotationState>,
     pub client_authority: Option<RotationState>,
+    /// The node's file has the secret of another cluster, which its next start would use.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub ignores_secret_file: bool,
 }
 
 /// A client that was seen this shortly before its certificate ended is still running. Clients check
@@ -60,11 +63,27 @@ const KEEPS_TRYING_S: u64 = 20;
 /// Calls lapse up to one checkout lifetime after their engine's last connection. This is four times
 /// the default.
 const LAPSE_DELAY_S: u64 = 120;
+const NEW_S: u64 = 7 * 86_400;
 
 impl SeenCertificate {
     #[must_use]
     pub fn is_for_engines(&self) -> bool {
-        self.roles.as_str().split(',').any(|role| role == "engine")
+        self.has_role("engine")
+    }
+
+    #[must_use]
+    pub fn is_revoked_admin(&self) -> bool {
+        self.has_role("admin") && self.is_revoked
+    }
+
+    /// Whether it is an administrator's, works, and was issued in the last week.
+    #[must_use]
+    pub fn is_new_admin(&self, now_s: u64) -> bool {
+        self.has_role("admin") && !self.is_revoked && now_s.saturating_sub(self.begins_s) < NEW_S
+    }
+
+    fn has_role(&self, wanted: &str) -> bool {
+        self.roles.as_str().split(',').any(|role| role == wanted)
     }
 
     #[must_use]

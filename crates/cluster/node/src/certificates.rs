@@ -115,6 +115,13 @@ impl Certificates {
         (earliest_s, CertificateExpiry::most_urgent(expiries(), now_s))
     }
 
+    /// See [`NodeIssuer::pin_authorities`].
+    pub fn pin_authorities(&self) {
+        if let Some(issuer) = &self.issuer {
+            issuer.pin_authorities();
+        }
+    }
+
     /// Who may connect to this node, and whose certificate needs attention.
     #[must_use]
     pub fn access_report(&self, clients: &ClientRegistry) -> AccessReport {
@@ -124,9 +131,13 @@ impl Certificates {
         const RECENT_REJECTION_S: u64 = 900;
         let now_s = unix_now_s();
         let mut certificates = clients.list();
+        let has_revocations = !clients.revoked().is_empty();
         certificates.retain(|seen| {
             let is_recent = now_s.saturating_sub(seen.last_use_s) < RECENT_REJECTION_S;
-            seen.needs_renewal() || (is_recent && seen.rejected_from_s.is_some())
+            seen.needs_renewal()
+                || (is_recent && seen.rejected_from_s.is_some())
+                || seen.is_revoked_admin()
+                || (has_revocations && seen.is_new_admin(now_s))
         });
         certificates.sort_by_key(|seen| {
             let has_clients = seen.connections > 0 || seen.locks_out(now_s);
@@ -140,6 +151,7 @@ impl Certificates {
             accepts_anonymous_engines: self.accepts_anonymous_engines,
             node_authority: rotation_state(Callers::Nodes),
             client_authority: rotation_state(Callers::Clients),
+            ignores_secret_file: self.issuer.as_ref().is_some_and(|it| it.ignores_its_file()),
         }
     }
 

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use leasehold_ledger::id::{ShortText, SiteName};
 use leasehold_ledger::time::Moment;
-use leasehold_messages::{GrantorReport, RejectedEngines, SetupReport};
-use leasehold_transport::RejectedClient;
+use leasehold_messages::{ConnectionUse, GrantorReport, RejectedEngines, SetupReport};
+use leasehold_transport::{FairSemaphore, RejectedClient};
 use leasehold_types::certificate::CertificateExpiry;
 use leasehold_types::client_certificate::AccessReport;
 use leasehold_types::exchange::BuildVersion;
@@ -43,6 +43,7 @@ struct ObservationsInner {
     rejected_engines: Mutex<Vec<RejectedEngines>>,
     access: Mutex<AccessReport>,
     served_before_seal: OnceLock<Range<u64>>,
+    engine_connections: OnceLock<FairSemaphore>,
     /// With the time of the last scrape, or of the start.
     setup: Mutex<(SetupReport, Moment)>,
 }
@@ -62,10 +63,16 @@ impl Observations {
                 rejected_engines: Mutex::default(),
                 access: Mutex::default(),
                 served_before_seal: OnceLock::new(),
+                engine_connections: OnceLock::new(),
                 setup: Mutex::new((SetupReport::default(), now)),
             }),
             dependencies: Dependencies::default(),
         }
+    }
+
+    /// From now on, reports say how many engine connections are open, and how many more the node accepts.
+    pub fn watch_engine_connections(&self, budget: FairSemaphore) {
+        self.inner.engine_connections.get_or_init(|| budget);
     }
 
     /// Records a request from an engine at `site`. An engine may name any site, so only those that
@@ -183,6 +190,10 @@ impl Observations {
             *self.inner.disk_sync_us.lock().unwrap_or_else(PoisonError::into_inner);
         let rejected = self.inner.rejected_engines.lock().unwrap_or_else(PoisonError::into_inner);
         report.rejected_engines.clone_from(&rejected);
+        report.connections = self.inner.engine_connections.get().map(|budget| {
+            let (open, available) = budget.usage();
+            ConnectionUse { open: open as u64, available: available as u64 }
+        });
         *report.access = self.access();
         report.failing_dependencies = self.dependencies.report();
         let (setup, scraped_at) = self.setup().clone();

@@ -48,7 +48,7 @@ impl ClusterOverview {
             {
                 "This node has no leader. Within seconds, only its own sets with an autonomy can serve."
             } else {
-                "This node has no leader, so it stops granting licenses. Other nodes may have one."
+                "This node has no leader, so it stops granting licenses, except from sets with an autonomy. Other nodes may have one."
             };
             return (Grade::Bad, text.to_owned());
         }

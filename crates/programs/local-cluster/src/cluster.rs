@@ -29,15 +29,22 @@ pub struct ClusterProcesses {
 const LOG_LINES_SHOWN: usize = 5;
 
 impl ClusterProcesses {
-    /// Makes the directory, whose name begins with `prefix`, and certificates in it. Starts no
-    /// node.
+    /// Makes the directory, whose name begins with `prefix`. Starts no node.
+    ///
+    /// # Errors
+    /// If the directory can't be made.
+    pub fn new(prefix: &str) -> anyhow::Result<Self> {
+        let directory = tempfile::Builder::new().prefix(prefix).tempdir();
+        let directory = directory.context("no temporary directory can be made")?;
+        Ok(Self { running: BTreeMap::new(), directory })
+    }
+
+    /// Like [`Self::new`], with certificates in the directory.
     ///
     /// # Errors
     /// If the files can't be written.
     pub fn prepare(prefix: &str, certificates: &DevelopmentCertificates) -> anyhow::Result<Self> {
-        let directory = tempfile::Builder::new().prefix(prefix).tempdir();
-        let directory = directory.context("no temporary directory can be made")?;
-        let cluster = Self { running: BTreeMap::new(), directory };
+        let cluster = Self::new(prefix)?;
         write_development_certificates(&cluster.certificates_dir(), certificates)?;
         Ok(cluster)
     }

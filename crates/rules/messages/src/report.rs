@@ -104,6 +104,9 @@ pub struct SetupReport {
     /// The members that the node's `cluster.members` lacks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unlisted_members: Vec<NodeId>,
+    /// The node's `cluster.trust` has a key that the cluster doesn't trust.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_untrusted_key: bool,
     /// The time since the node's metrics were last read, or since its start.
     pub unscraped_ms: u64,
     /// How often they were read since its start.

@@ -115,6 +115,10 @@ securityContext:
       - secret:
           name: {{ include "leasehold.clusterSecret" . | quote }}
           items: [{ key: cluster.secret, path: cluster.secret }]
+      - secret:
+          name: {{ include "leasehold.clusterSecret" . | quote }}
+          items: [{ key: revoked, path: revoked }]
+          optional: true
 {{- with .Values.extraFilesSecret }}
 - name: extra
   secret: { secretName: {{ quote . }}, defaultMode: 0440 }

@@ -48,8 +48,11 @@ data: {{- toYaml $data | nindent 2 }}
 {{- if not $data }}
   {{- $key := regexFind "(?s)-----BEGIN [A-Z ]*KEY-----.*" $issuer }}
   {{- $ca := buildCustomCert (trimSuffix $key $issuer | b64enc) (b64enc $key) }}
-  {{- $issued := genSignedCert (printf "leasehold://role/%s/%s" $role $client) nil nil 10950 $ca }}
-  {{- $data = dict "tls.crt" (b64enc $issued.Cert) "tls.key" (b64enc $issued.Key) }}
+  {{- $issued := genSignedCertWithKey (printf "leasehold://role/%s/%s" $role $client) nil nil 10950 $ca (genPrivateKey "ecdsa") }}
+  {{- /* Java reads only PKCS #8, which Helm can't write. For a P-256 key, that is a constant header before Helm's form. */}}
+  {{- $der := print (b64dec "MIGTAgEAMBMGByqGSM49AgEGCCqGSM49AwEHBHk=") (regexReplaceAll "-----[A-Z ]+-----|\\s" $issued.Key "" | b64dec) }}
+  {{- $pem := printf "-----BEGIN PRIVATE KEY-----\n%s\n-----END PRIVATE KEY-----\n" (b64enc $der | wrapWith 64 "\n") }}
+  {{- $data = dict "tls.crt" (b64enc $issued.Cert) "tls.key" (b64enc $pem) }}
 {{- end }}
 {{- if eq $client "engine" }}
   {{- /* With this, the mounted Secret is an engine's folder. */}}

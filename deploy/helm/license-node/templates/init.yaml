@@ -1,11 +1,18 @@
 {{- /*
 Only an installation creates a database. If pods did, they would serve an empty one after a loss. Under `helm template`,
 each run is an installation, so `createDatabase` turns this off.
+
+If the installation's job has not succeeded, an upgrade replaces it. That needs a new name, because a job can't change.
 */ -}}
-{{- if and .Release.IsInstall .Values.createDatabase (not .Values.maintenance) }}
+{{- $isNeeded := .Release.IsInstall }}
+{{- $pattern := printf "^%s-init(-[0-9]+)?$" (include "license-node.name" . | regexQuoteMeta) }}
+{{- range (lookup "batch/v1" "Job" .Release.Namespace "").items }}
+  {{- if and (regexMatch $pattern .metadata.name) (not (dig "status" "succeeded" 0 .)) }}{{ $isNeeded = true }}{{ end }}
+{{- end }}
+{{- if and $isNeeded .Values.createDatabase (not .Values.maintenance) }}
 apiVersion: batch/v1
 kind: Job
-metadata: {{- include "license-node.metadata" (dict "root" . "suffix" "-init") | nindent 2 }}
+metadata: {{- include "license-node.metadata" (dict "root" . "suffix" (ternary "-init" (print "-init-" .Release.Revision) .Release.IsInstall)) | nindent 2 }}
 spec:
   template:
     metadata:

@@ -35,6 +35,11 @@ pub async fn run_pages(pages: &[&str]) -> (String, String) {
     let commands: String = texts.flat_map(|text| command_blocks(&text)).collect();
     // The development node's ports are not on the pages, because they are its default.
     let commands = commands.replace("serve --dev &", "serve --dev --listen 127.0.0.1:7400 &");
+    // A reader has not set these, and beside a profile they are refused.
+    let commands = commands.replace(
+        "export LEASEHOLD_PROFILE=",
+        "unset LEASEHOLD_ENGINES LEASEHOLD_ADMIN; export LEASEHOLD_PROFILE=",
+    );
     // This must be the shell's own `kill`, because a minimal system has no such program.
     let mut script = format!("trap 'kill $(jobs -p) 2>/dev/null || true' EXIT\n{commands}");
     let blocks = ADDRESS_PREFIXES.map(|_| reserve_port_block().expect("free ports") / 100);

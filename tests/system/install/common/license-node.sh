@@ -40,19 +40,8 @@ postgres_url() { # DATABASE CA-FILE
 
 # Starts a cluster of one node, which enrolls and grants a license.
 enroll_customer() { # ROOT-PUBLIC-KEY URL CODE
-    customer certs secret --out customer --host 127.0.0.1 >/dev/null
-    cat >customer/node.toml <<END
-[node]
-site = "east"
-data_dir = "$work/customer/data"
-[cluster]
-members = ["127.0.0.1"]
-secret_file = "cluster.secret"
-trust = ["$(realpath "$1")"]
-[engines.tls]
-require_client_certificate = true
-END
-    env --ignore-environment "$PROGRAMS/leasehold" serve --config customer/node.toml >customer/log 2>&1 &
+    customer setup --out customer --trust "$1" 127.0.0.1=east >/dev/null
+    env --ignore-environment "$PROGRAMS/leasehold" serve --config customer/nodes/127.0.0.1/node.toml >customer/log 2>&1 &
     disown
     customer cloud enroll --wait 2m --url "$2" "$3" >/dev/null
     wait_until 60 customer checkout "$FEATURE" >/dev/null

@@ -3,7 +3,7 @@
 # shellcheck shell=bash disable=SC2154 # `run` and ../common set the variables
 
 test_playbook() {
-    create_network "${NODES[@]}" d e
+    create_network "${NODES[@]}" d e f g
     step "Boot the machines"
     start_machines "${NODES[@]}"
     set_up_operator
@@ -20,6 +20,7 @@ test_playbook() {
     check_dead_node c
     check_growth
     check_secrets_are_not_logged
+    test_life
 }
 
 # Uses the example inventory, and puts the files where it expects them.
@@ -74,10 +75,19 @@ check_installation() {
 
 start_generated_prometheus() {
     step "Prometheus scrapes the nodes with the generated configuration"
+    check_copy_for_prometheus
     prometheus --config.file cluster/prometheus/prometheus.yml --storage.tsdb.path /run/prometheus \
         --web.listen-address 127.0.0.1:9090 >"$work/prometheus.log" 2>&1 &
     disown
     wait_until 60 prints "a b c" scraped_nodes
+}
+
+# The commands of monitoring.md, with `nobody` for Prometheus's user.
+check_copy_for_prometheus() {
+    mkdir /run/etc-prometheus
+    cp -r cluster/prometheus/. /run/etc-prometheus
+    chown -R nobody /run/etc-prometheus/certs
+    setpriv --reuid nobody --regid nogroup --clear-groups find /run/etc-prometheus -type f -exec cat {} + >/dev/null
 }
 
 scraped_nodes() {
@@ -134,38 +144,44 @@ check_patch_under_load() {
         expect /usr/bin/leasehold on "$name" readlink "/proc/$(pid_of "$name" leasehold)/exe"
         expect 0 on "$name" systemctl show --value --property=NRestarts leasehold
     done
+    step "patch.yml patches a cluster that has no folder"
+    before=$(starts_of c)
+    play no-folder patch.yml -e leasehold_folder= --limit c.example
+    [ "$before" != "$(starts_of c)" ] || fail "c has not restarted"
     finish_load --no-denials
 }
 
 check_invalid_setting() {
     local before playbook file=cluster/nodes/a.example/node.toml
     step "With an invalid setting, the playbooks copy and restart nothing"
-    before=$(state_of "${NODES[@]}")
+    before=$(state_of_nodes "${NODES[@]}")
     echo 'unknown_key = 1' >>"$file"
     for playbook in install.yml patch.yml; do
         play_fails invalid "$playbook"
         expect_in_log invalid '^fatal: .*unknown_key'
     done
-    expect "$before" state_of "${NODES[@]}"
+    expect "$before" state_of_nodes "${NODES[@]}"
     sed --in-place /unknown_key/d "$file"
 }
 
 check_other_folder() {
     local before playbook
     step "Without the cluster's folder, or with that of another cluster, the playbooks copy nothing"
-    before=$(state_of "${NODES[@]}")
+    before=$(state_of_nodes "${NODES[@]}")
     play_fails no-folder install.yml -e "leasehold_folder=$PWD/other"
     expect_in_log no-folder '^fatal: .*Nothing was copied'
     [ ! -e other ] || fail "install.yml has made new secrets"
-    leasehold setup --out other --profile other --trust vendor.public.pem a.example=east b.example=west c.example=central
+    fails_with "has another secret" \
+        leasehold setup --out other --profile other --trust vendor.public.pem a.example=east b.example=west c.example=central
+    leasehold setup --out other --profile other --trust vendor.public.pem g.example=east
     for playbook in install.yml patch.yml; do
         play_fails other-folder "$playbook" -e "leasehold_folder=$PWD/other"
         expect_in_log other-folder '^fatal: .*Nothing was copied'
     done
-    expect "$before" state_of "${NODES[@]}"
+    expect "$before" state_of_nodes "${NODES[@]}"
 }
 
-state_of() { # NAME...
+state_of_nodes() { # NAME...
     local name
     starts_of "$@"
     for name; do

@@ -8,7 +8,9 @@ use std::sync::{Arc, OnceLock};
 use hyper_util::rt::TokioIo;
 use leasehold_types::certificate::ExpectedPeer;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::verify_server_name;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -44,6 +46,8 @@ pub struct UnverifiedCertificate {
     pub valid_until: String,
     /// Whether this machine's time is between these two.
     pub is_current: bool,
+    /// Whether it names the host that was asked.
+    pub is_for_host: bool,
 }
 
 impl Connector {
@@ -96,17 +100,24 @@ impl TlsFault {
     }
 }
 
-/// Whether a TLS server shows any certificate at `address`, which is HOST:PORT.
-pub async fn answers_tls(address: &str) -> bool {
-    /// A slow lookup, a connection and one round trip.
-    const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
-    let handshake = |tcp| async move { UnverifiedCertificate::fetch(tcp, host).await.ok_or(()) };
-    let resolver = leasehold_host::Resolver::default();
-    matches!(tokio::time::timeout(TIMEOUT, resolver.connect(address, handshake)).await, Ok(Ok(_)))
+/// Whether TLS can verify a server under this name.
+#[must_use]
+pub fn is_dns_name(name: &str) -> bool {
+    rustls::pki_types::DnsName::try_from(name).is_ok()
 }
 
 impl UnverifiedCertificate {
+    /// What a TLS server shows at `address`, which is HOST:PORT.
+    pub async fn fetch_at(address: &str) -> Option<Self> {
+        /// A slow lookup, a connection and one round trip.
+        const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
+        let host =
+            address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+        let handshake = |tcp| async move { Self::fetch(tcp, host).await.ok_or(()) };
+        let resolver = leasehold_host::Resolver::default();
+        tokio::time::timeout(TIMEOUT, resolver.connect(address, handshake)).await.ok()?.ok()
+    }
+
     /// Begins a handshake with `host` on an open connection, and aborts it when the server has sent
     /// its certificate. So the server gets no data, and no certificate of this side.
     pub async fn fetch(tcp: TcpStream, host: &str) -> Option<Self> {
@@ -135,7 +146,7 @@ impl ServerCertVerifier for CapturingVerifier {
         &self,
         end_entity: &CertificateDer<'_>,
         _intermediates: &[CertificateDer<'_>],
-        _name: &ServerName<'_>,
+        name: &ServerName<'_>,
         _ocsp_response: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
@@ -146,6 +157,9 @@ impl ServerCertVerifier for CapturingVerifier {
                 valid_from: format_utc(certificate.validity().not_before),
                 valid_until: format_utc(certificate.validity().not_after),
                 is_current: certificate.validity().is_valid(),
+                is_for_host: ParsedCertificate::try_from(end_entity)
+                    .and_then(|parsed| verify_server_name(&parsed, name))
+                    .is_ok(),
             });
         }
         Err(REJECTED)

@@ -22,15 +22,18 @@ use leasehold_actor::{AskError, CancellationToken};
 use leasehold_analysis::loss::VoterHealth;
 use leasehold_clock::Clock;
 use leasehold_consensus::{Consensus, ProposeError};
+use leasehold_grantor::GrantorStatus;
 use leasehold_history::MinuteRecord;
 use leasehold_history::calendar::Calendar;
 use leasehold_leader::allocator::message::{HeartbeatRequest, OpenLeaseRequest};
 use leasehold_ledger::command::{Command, CommandOutcome};
 use leasehold_ledger::id::{NodeId, PoolId};
+use leasehold_ledger::time::Moment;
 use leasehold_ledger::usage::journal::Journal;
 use leasehold_messages::activity::{ActivityPage, ActivityRequest};
 use leasehold_messages::{
-    HeartbeatAck, LedgerOperation, OpenLeaseResponse, OperationResponse, PeerResponse, Recall,
+    GrantorReport, HeartbeatAck, LedgerOperation, OpenLeaseResponse, OperationResponse,
+    PeerResponse, Recall,
 };
 use leasehold_transport::{ClientRegistry, Pseudonyms};
 use leasehold_vendor_client::RejectedProxyCredentials;
@@ -52,7 +55,7 @@ use crate::formation::Formation;
 use crate::observations::Observations;
 use crate::peers::node_reports::ReplicationLag;
 use crate::peers::tenant_use::ClusterTenantUse;
-use crate::peers::{NodeReports, PeerError, Peers};
+use crate::peers::{AgedReport, NodeReports, PeerError, Peers};
 use crate::purpose::Purpose;
 use crate::removal_signal::{Removal, RemovalSignal};
 use crate::retry::not_executed;
@@ -296,6 +299,31 @@ impl NodeContext {
     /// The status report in each node's latest heartbeat to the leader.
     pub async fn node_reports(&self) -> Option<NodeReports> {
         self.reports_and_lag().await.map(|(reports, _)| reports)
+    }
+
+    /// Like [`Self::node_reports`], with the present report of this node, as `leasehold status` has it.
+    pub async fn reports_with_own(&self) -> Option<NodeReports> {
+        let (mut reports, grantor) = tokio::join!(self.node_reports(), self.grantor.status());
+        reports.as_mut()?.extend(self.own_report(grantor));
+        reports
+    }
+
+    /// The grantor's numbers are newer than its last report to the leader. `None` without a lease.
+    #[must_use]
+    pub fn own_report(
+        &self,
+        GrantorStatus { epoch, mut report, .. }: GrantorStatus,
+    ) -> Option<(NodeId, AgedReport)> {
+        report.clock.ms = self.clock.wall_ms();
+        self.complete_report(&mut report);
+        Some((self.node, AgedReport { epoch: epoch?, age_ms: 0, report }))
+    }
+
+    /// Adds what the node knows, and its grantor does not.
+    pub(crate) fn complete_report(&self, report: &mut GrantorReport) {
+        self.observations.add_to_report(Moment(self.clock.now()), report);
+        report.disk_wait_ms =
+            u64::try_from(self.consensus.disk_wait().as_millis()).unwrap_or(u64::MAX);
     }
 
     /// Asks no other node.

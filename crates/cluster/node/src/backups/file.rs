@@ -1,10 +1,11 @@
 //! Reads and replaces backup files, for the node and for `leasehold backup`. No save destroys a file
-//! that is no backup, a backup of another cluster, or one with a later state.
+//! that is no backup, a backup of another cluster, or one with a state that the saved one may lack.
 
 use std::ffi::OsString;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
+use jiff::Timestamp;
 use leasehold_authority::KEY_MODE;
 use leasehold_consensus::{Backup, InvalidBackup};
 use leasehold_host::{follow_links, is_stream, open_input, write_output};
@@ -45,7 +46,7 @@ pub fn read_backup(file: &Path) -> Result<Backup, BackupFileError> {
         .map_err(|cause| BackupFileError::Invalid { file: file.to_owned(), cause })
 }
 
-/// Writes `bytes`, which encode `backup`. Returns the new name of another cluster's backup that was there.
+/// Writes `bytes`, which encode `backup`. Returns the new name of a backup that was there, and had to be kept.
 ///
 /// # Errors
 /// The file can't be written, or must not be replaced.
@@ -64,22 +65,43 @@ pub fn write_backup(
     Ok(kept)
 }
 
-/// Renames another cluster's backup, so that it is not lost to a cluster that was founded by mistake.
+/// The backup beside `file` that has the latest state of its cluster, if that is later than `backup`.
+#[must_use]
+pub fn find_later_backup(file: &Path, backup: &Backup) -> Option<(PathBuf, Backup)> {
+    let file = std::path::absolute(file).ok().filter(|_| !is_stream(file))?;
+    let siblings = std::fs::read_dir(file.parent()?).ok()?.flatten().map(|entry| entry.path());
+    let readable = siblings.filter(|path| path.is_file()).filter_map(|path| {
+        let other = read_backup(&path).ok()?;
+        Some((path, other))
+    });
+    readable
+        .filter(|(_, other)| {
+            other.header.cluster == backup.header.cluster && is_later(other, backup)
+        })
+        .max_by_key(|(_, other)| position(other))
+}
+
+/// Renames the backup of another cluster, which may have been founded by mistake, or one from before a restore, which may
+/// have what the restore has forgotten.
 fn make_room(file: &Path, backup: &Backup) -> Result<Option<PathBuf>, BackupFileError> {
     // An empty file is what `mktemp` leaves.
     if !file.metadata().is_ok_and(|existing| existing.len() > 0) {
         return Ok(None);
     }
     let existing = read_backup(file).map_err(|cause| BackupFileError::Occupied(cause.into()))?;
-    if existing.header.cluster == backup.header.cluster {
-        let file = file.to_owned();
-        return if is_later(&existing, backup) {
-            Err(BackupFileError::LaterState { file })
-        } else {
-            Ok(None)
-        };
-    }
-    let mut name = OsString::from(format!("{}-", existing.header.cluster));
+    let [(old_recovery, old_version), (recovery, version)] = [&existing, backup].map(position);
+    let mut name = OsString::from(if existing.header.cluster != backup.header.cluster {
+        format!("{}-", existing.header.cluster)
+    } else if is_later(&existing, backup) {
+        return Err(BackupFileError::LaterState { file: file.to_owned() });
+    } else if old_recovery != recovery
+        || (old_version > version && existing.ledger.wall_ms() < backup.ledger.wall_ms())
+    {
+        let state = Timestamp::from_millisecond(existing.ledger.wall_ms()).unwrap_or_default();
+        state.strftime("%Y%m%dT%H%M%SZ-").to_string()
+    } else {
+        return Ok(None);
+    });
     name.push(file.file_name().unwrap_or_default());
     let kept = file.with_file_name(name);
     match make_room(&kept, &existing) {
@@ -91,9 +113,13 @@ fn make_room(file: &Path, backup: &Backup) -> Result<Option<PathBuf>, BackupFile
     Ok(Some(kept))
 }
 
-/// Both must agree, because a restore sets the version back, and a wrong clock the time.
+fn position(Backup { ledger, .. }: &Backup) -> (i64, u64) {
+    (ledger.recovered_unix_ms(), ledger.version())
+}
+
+/// Both must agree, because a restored data directory sets the version back, and a wrong clock the time.
 fn is_later(one: &Backup, other: &Backup) -> bool {
-    one.ledger.version() > other.ledger.version() && one.ledger.wall_ms() > other.ledger.wall_ms()
+    position(one) > position(other) && one.ledger.wall_ms() > other.ledger.wall_ms()
 }
 
 #[cfg(test)]
@@ -130,7 +156,11 @@ mod tests {
         let write = |backup: Backup| write_backup(&file, &backup, &backup.to_bytes().unwrap());
         write(backup(1, 5, 5_000)).unwrap();
         assert_matches!(write(backup(1, 4, 4_000)), Err(BackupFileError::LaterState { .. }));
-        write(backup(1, 2, 9_000)).expect("a restored cluster has a lower version");
+        let older = folder.path().join("hour-23.backup");
+        assert_eq!(find_later_backup(&older, &backup(1, 4, 4_000)).unwrap().0, file);
+        assert!(find_later_backup(&older, &backup(2, 4, 4_000)).is_none());
+        let forgotten = write(backup(1, 2, 9_000)).expect("a restored cluster has a lower version");
+        assert_eq!(read_backup(&forgotten.unwrap()).unwrap().ledger.wall_ms(), 5_000);
         let kept = write(backup(2, 1, 1_000)).unwrap().unwrap();
         assert_eq!(read_backup(&kept).unwrap().ledger.wall_ms(), 9_000);
         std::fs::write(&file, "notes").unwrap();

@@ -1,4 +1,4 @@
-//! Each node saves a backup every hour, and after each revocation, so that a restore does not revive
+//! Each node, except a witness, saves a backup every hour, and after each revocation, so that a restore does not revive
 //! a certificate. The names repeat, so a cluster has at most 31 files in the folder: `hour-00` to
 //! `hour-23`, and `day-1` (Monday) to `day-7`, by UTC.
 
@@ -16,8 +16,11 @@ use leasehold_host::{DependencyHealth, run_on_new_thread};
 use leasehold_ledger::command::Command;
 use tokio::time::{Instant, sleep};
 
-pub use self::file::{BackupFileError, MAX_BACKUP_BYTES, read_backup, write_backup};
+pub use self::file::{
+    BackupFileError, MAX_BACKUP_BYTES, find_later_backup, read_backup, write_backup,
+};
 use crate::actors::node_context::NodeContext;
+use crate::config::NodeConfig;
 use crate::dependencies::Dependency;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,14 +31,23 @@ const HOUR_MS: i64 = 3_600_000;
 pub struct BackupTask {
     context: NodeContext,
     folder: PathBuf,
+    /// A backup in the data directory is lost with it, so it does not count as the cluster's last one.
+    is_in_data_dir: bool,
     health: DependencyHealth,
 }
 
 impl BackupTask {
     #[must_use]
-    pub fn new(context: NodeContext, folder: PathBuf) -> Self {
+    pub fn new(context: NodeContext, config: &NodeConfig) -> Self {
         let health = context.observations.dependencies.track(Dependency::Backups);
-        Self { context, folder, health }
+        let data_dir = &config.node.data_dir;
+        let folder = config.backup_dir.clone().unwrap_or_else(|| data_dir.join("backups"));
+        // The folder may not exist yet.
+        let real = folder.ancestors().find_map(|folder| folder.canonicalize().ok());
+        let is_in_data_dir = real
+            .zip(data_dir.canonicalize().ok())
+            .is_some_and(|(real, data)| real.starts_with(data));
+        Self { context, folder, is_in_data_dir, health }
     }
 
     /// # Errors
@@ -86,7 +98,7 @@ impl BackupTask {
             backup.map_or(Ok(false), |backup| write_files(&folder, &backup))
         });
         let is_saved = is_saved.await??;
-        if is_saved && has_leader {
+        if is_saved && has_leader && !self.is_in_data_dir {
             // If this is lost, the next backup of any node is recorded.
             let _ = self.context.propose(vec![Command::RecordBackup]).await;
         }

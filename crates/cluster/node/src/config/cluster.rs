@@ -127,7 +127,8 @@ impl ClusterConfig {
 }
 
 /// The host of an address, without the brackets around an IPv6 address.
-pub(crate) fn host_of(address: &Address) -> &str {
+#[must_use]
+pub fn host_of(address: &Address) -> &str {
     let (host, _) = address.as_str().rsplit_once(':').unwrap_or_default();
     host.trim_start_matches('[').trim_end_matches(']')
 }

@@ -9,6 +9,7 @@ mod dashboard;
 mod error;
 mod file;
 mod listener;
+mod revoked;
 mod settings;
 mod vendor_key;
 
@@ -31,12 +32,12 @@ use crate::formation::Formation;
 use crate::host::collect_host_info;
 use crate::random::random;
 
-pub(crate) use cluster::host_of;
-pub use cluster::{ClusterConfig, Machine};
+pub use cluster::{ClusterConfig, Machine, host_of};
 pub use dashboard::{DashboardOptions, PublicUrl};
 pub use error::{ConfigError, InvalidConfig};
 pub use file::{DEFAULT_ADMIN_PORT, DEFAULT_ENGINES_PORT};
 pub use listener::{ListenerConfig, TlsConfig};
+pub use revoked::RevokedFile;
 pub use settings::{DefaultValue, Setting};
 pub use vendor_key::{VendorKeyError, read_vendor_key};
 
@@ -324,7 +325,8 @@ impl NodeConfig {
     }
 
     /// Where engines and where operators reach this node, as far as the node knows.
-    pub(crate) fn advertised_addresses(&self) -> [Option<Address>; 2] {
+    #[must_use]
+    pub fn advertised_addresses(&self) -> [Option<Address>; 2] {
         // The default is the listen address, unless that is `0.0.0.0` or `[::]`.
         let address_of = |configured: &Option<Address>, listener: &ListenerConfig| {
             let listen = Some(listener.listen).filter(|listen| !listen.ip().is_unspecified());

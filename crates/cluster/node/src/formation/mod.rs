@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use leasehold_actor::{BoxError, CancellationToken};
+use leasehold_ledger::Ledger;
 use leasehold_ledger::command::OperatorOrder;
 use leasehold_ledger::id::{Address, ClusterId, NodeId, ShortText};
 use leasehold_storage::MembershipState;
@@ -65,6 +66,16 @@ impl Formation {
     #[must_use]
     pub fn members(&self) -> &[Address] {
         &self.members
+    }
+
+    /// Whether this node has a vendor's key that the cluster was not founded with, and has not learned since.
+    #[must_use]
+    pub fn has_key_unknown_to(&self, ledger: &Ledger) -> bool {
+        let Some(founding) = ledger.bootstrap_config() else { return false };
+        let roots = ledger.root_keys();
+        self.trusted_keys
+            .iter()
+            .any(|key| !founding.trusted_keys.contains(key) && !roots.contains(key))
     }
 
     /// Why the node has no vote yet. `None` once it has one.

@@ -140,6 +140,9 @@ impl Monitor {
             self.dependencies.network.set_failure(leader_tracker.network_failure(has_paused));
             let grantor = self.context.grantor.subscribe_status().borrow().clone();
             self.update_observations();
+            if grantor.grant_until.is_some_and(|until| until > now(&self.clock).steady) {
+                self.certificates.pin_authorities();
+            }
             self.update_readiness(&grantor, leader.is_some());
             self.log_isolation_change(&grantor, &mut was_isolated);
             for set in grantor.local_decisions.activated.difference(&activated_sets) {
@@ -172,7 +175,11 @@ impl Monitor {
         observations.set_access(self.certificates.access_report(&self.context.clients));
         observations.set_disk_sync(self.context.consensus.sync_latency_p90());
         let unlisted_members = self.context.unlisted_members();
+        let has_untrusted_key = self.context.formation.as_ref().is_some_and(|formation| {
+            self.context.consensus.read(|replica| formation.has_key_unknown_to(&replica.ledger))
+        });
         observations.update_setup(|setup| {
+            setup.has_untrusted_key = has_untrusted_key;
             setup.time_zone = ShortText::from_text_lossy(self.context.calendar.time_zone_name());
             setup.unlisted_members = unlisted_members;
         });

@@ -1,15 +1,17 @@
-//! Problems with who may connect: certificates and invitations that end, and rotations that have not finished.
+//! Problems with who may connect: certificates and invitations that end, administrators who return, wrong secrets, and
+//! rotations that have not finished.
 
 use leasehold_display::format_time;
 use leasehold_health::{Kind, Problem};
 use leasehold_ledger::Ledger;
 use leasehold_ledger::cloud::DAY_MS;
+use leasehold_ledger::event::EventKind;
 use leasehold_ledger::id::NodeId;
 use leasehold_ledger::sign_ins::SignIn;
 use leasehold_node::certificates::Certificates;
 use leasehold_node::peers::NodeReports;
-use leasehold_transport::unix_now_s;
-use leasehold_types::certificate::{CertificateExpiry, RotationState, RotationStep};
+use leasehold_transport::{CLIENT_AUTHORITY_NAME, unix_now_s};
+use leasehold_types::certificate::{BACKDATING_S, CertificateExpiry, RotationState, RotationStep};
 use leasehold_types::client_certificate::{AccessReport, SeenCertificate};
 use leasehold_types::entitlement::Date;
 
@@ -53,6 +55,10 @@ pub(super) fn collect(ledger: &Ledger, reports: &AccessReports<'_>) -> Vec<Probl
         Problem::new(Kind::ClientCertificate, cause, "Give them a new one, or stop them")
             .critical_if(true)
     }));
+    let new = reports.distinct(|seen| seen.is_new_admin(unix_now_s()));
+    problems.extend(new.filter_map(|seen| returned_admin(ledger, reports, seen)));
+    let ignoring = reports.0.iter().filter(|(_, report)| report.ignores_secret_file);
+    problems.extend(ignoring.map(|(node, _)| foreign_secret(ledger, *node)));
     problems.extend(rotation(ledger, reports, "nodes'", |it| it.node_authority.as_ref()));
     problems.extend(rotation(ledger, reports, "clients'", |it| it.client_authority.as_ref()));
     problems.extend(ledger.sign_ins().filter_map(|(_, entry)| ending_invitation(ledger, entry)));
@@ -67,6 +73,45 @@ fn ending_certificate(seen: &SeenCertificate) -> Option<Problem> {
         "Renew it. If nothing needs it, revoke it: see `leasehold certs revoke {id} --dry-run`"
     );
     Some(Problem::new(Kind::ClientCertificate, cause, advice).critical_if(locks_out_engines(seen)))
+}
+
+/// Someone has `authority.secret`, and has issued a certificate under a name that was revoked before.
+fn returned_admin(
+    ledger: &Ledger,
+    reports: &AccessReports<'_>,
+    SeenCertificate { id, name, issuer, begins_s, .. }: &SeenCertificate,
+) -> Option<Problem> {
+    let is_client_authority = issuer.as_str().contains(CLIENT_AUTHORITY_NAME);
+    // After a rotation, copies of the former secret issue nothing that works.
+    let is_trusted = |report: &&AccessReport| {
+        let state = report.client_authority.as_ref();
+        state.is_some_and(|it| it.step != RotationStep::Retire || it.authority == *issuer)
+    };
+    let issued_ms = begins_s.saturating_add(BACKDATING_S).saturating_mul(1_000).cast_signed();
+    let earlier = || ledger.events().filter(|event| event.wall_ms < issued_ms);
+    let revoked = reports.distinct(SeenCertificate::is_revoked_admin).find(|old| {
+        let revokes = |kind: &EventKind| matches!(kind, EventKind::CertificateRevoked { id, .. } if *id == old.id);
+        old.name == *name && old.issuer == *issuer && earlier().any(|event| revokes(&event.kind))
+    })?;
+    (is_client_authority && reports.0.values().any(is_trusted)).then(|| {
+        let cause = format!(
+            "the revoked administrator {name} is back: certificate {id} was issued after {} was revoked",
+            revoked.id
+        );
+        let advice = "If you have issued it, this warning ends after a week. Otherwise someone has a copy of \
+                      authority.secret: run `leasehold certs rotate --begin`";
+        Problem::new(Kind::ClientCertificate, cause, advice)
+    })
+}
+
+fn foreign_secret(ledger: &Ledger, node: NodeId) -> Problem {
+    let cause = format!(
+        "the cluster.secret of node {} is that of another cluster, or of another rotation. The node ignores it, but after its next start it \
+         would be cut off, and would reject all engines",
+        ledger.node_name(node)
+    );
+    let advice = "Copy this cluster's secret there before the node restarts";
+    Problem::new(Kind::Configuration, cause, advice).at_node(node.0)
 }
 
 fn rotation(
@@ -90,7 +135,11 @@ fn rotation(
     });
     let steps = Vec::from_iter(steps).join(", ");
     let cause = format!("the rotation of the {whose} authority has not finished: {steps}");
-    Some(Problem::new(Kind::Rotation, cause, ""))
+    Some(Problem::new(
+        Kind::Rotation,
+        cause,
+        "`leasehold certs rotate --dry-run` shows the next step",
+    ))
 }
 
 /// The last week of a long invitation, such as that of a wall screen, until it has a successor.

@@ -64,6 +64,16 @@ pub(super) fn collect(
             let cause = format!("node {node} does not run as its node.toml says: {pending}");
             add(Kind::Configuration, cause, "");
         }
+        if setup.has_untrusted_key {
+            let cause = format!(
+                "`cluster.trust` of node {node} has a key that the cluster doesn't trust, because it was founded with another"
+            );
+            add(
+                Kind::Configuration,
+                cause,
+                "Correct the file. If the cluster has the wrong key, found a new one",
+            );
+        }
         let lists_another =
             setups.keys().any(|other| other != id && !setup.unlisted_members.contains(other));
         if !setup.unlisted_members.is_empty() && !lists_another {
@@ -118,6 +128,11 @@ mod tests {
                 usual.clone(),
                 SetupReport { unlisted_members: vec![NodeId(1)], ..usual.clone() },
                 "no other running node",
+            ),
+            (
+                usual.clone(),
+                SetupReport { has_untrusted_key: true, ..usual.clone() },
+                "cluster.trust",
             ),
             (usual.clone(), SetupReport { unlisted_members: vec![NodeId(3)], ..usual }, ""),
         ] {

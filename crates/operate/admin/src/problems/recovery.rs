@@ -48,8 +48,10 @@ pub(super) fn collect(replica: &Replica, sources: &StatusSources) -> Vec<Problem
         let cause = "this cluster is a rehearsal of a restore: it never reports to the vendor, and real engines must not use it";
         problems.push(Problem::new(Kind::Rehearsal, cause, ""));
     } else if sources.purpose == Purpose::Production && days >= BACKUP_WARNING_DAYS {
-        let cause = format!("no backup was saved for {days} days");
-        let problem = Problem::new(Kind::BackupOld, cause, "The nodes' warnings and logs say why");
+        let cause = format!("no backup was saved for {days} days, except in data directories");
+        let advice = "Give the nodes a `--backup-dir` elsewhere, or run `leasehold backup save FILE` each day. A node \
+                      that can't save has its own warning";
+        let problem = Problem::new(Kind::BackupOld, cause, advice);
         problems.push(problem.since(ledger.last_backup_unix_ms()));
     }
     problems

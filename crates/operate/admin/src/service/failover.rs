@@ -198,7 +198,7 @@ impl FailoverService {
         departure: v1::Departure,
     ) -> Result<v1::WhatIfResponse, Status> {
         let (reports, (voters, mut stopping)) =
-            tokio::join!(self.context.node_reports(), self.context.survey_with_stopping());
+            tokio::join!(self.context.reports_with_own(), self.context.survey_with_stopping());
         let mut reports = reports.ok_or_else(|| {
             Status::unavailable("the leader, which knows what nodes use, gave no answer")
         })?;

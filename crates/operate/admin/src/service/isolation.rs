@@ -133,7 +133,7 @@ impl<'a> IsolatedNode<'a> {
                 "it has restarted, and keeps its units for earlier calls for {} more",
                 format_duration(ends_at.since(self.now))
             ),
-            (None, _) => "all of its units are in use".to_owned(),
+            (None, _) => "it holds no free unit at the moment".to_owned(),
         };
         free.retain(|_, units| *units == 0);
         v1::IsolatedService {
@@ -237,7 +237,7 @@ mod tests {
         (grantor.unclaimed_units, grantor.grace_ends_at) = (9, Some(Moment(7_000)));
         check(&grantor, "for 7s more", false);
         grantor.unclaimed_units = 0;
-        check(&grantor, "in use", false);
+        check(&grantor, "no free unit", false);
         grantor.report.pools =
             ledger.pools().keys().map(|pool| (*pool, PoolUse { in_use: 1, free: 8 })).collect();
         check(&grantor, "", false);

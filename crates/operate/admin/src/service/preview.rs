@@ -40,7 +40,7 @@ impl Trial {
     /// # Errors
     /// The cluster would refuse a command.
     pub(crate) async fn run(context: &NodeContext, commands: &[Command]) -> Result<Self, Status> {
-        let (voters, reports) = tokio::join!(context.survey_voters(), context.node_reports());
+        let (voters, reports) = tokio::join!(context.survey_voters(), context.reports_with_own());
         let ledger = context.consensus.read(|replica| replica.ledger.clone());
         Self::on(ledger, voters, reports.unwrap_or_default(), commands)
     }

@@ -32,9 +32,9 @@ use leasehold_node::actors::time_of_day_ms;
 use leasehold_node::certificates::Certificates;
 use leasehold_node::dependencies::DependencyFailures;
 use leasehold_node::formation::Formation;
+use leasehold_node::peers::NodeReports;
 use leasehold_node::peers::node_reports::ReplicationLag;
 use leasehold_node::peers::pool_use::PoolUseSums;
-use leasehold_node::peers::{AgedReport, NodeReports};
 use leasehold_node::purpose::Purpose;
 use leasehold_storage::MembershipState;
 use leasehold_types::client_certificate::AccessReport;
@@ -86,8 +86,6 @@ impl StatusSources {
     /// Collects what can be learned within a second. This node's own report is always included.
     /// If a lease has just begun or ended, it asks the leader a second time.
     pub(crate) async fn gather(context: &NodeContext, clock: &Clock) -> Self {
-        // The grantor is the actor that serves this node's checkouts. Its numbers are newer than
-        // its last report to the leader, so they replace that report below.
         let (reports, grantor, leader) = tokio::join!(
             context.reports_and_lag(),
             context.grantor.status(),
@@ -97,11 +95,7 @@ impl StatusSources {
         let (now, wall_ms) = (Moment(clock.now()), clock.wall_ms());
         let answering = probe_quiet_nodes(context, now, leader.is_some()).await;
         let isolated_grantor = grantor.is_isolated(now).then(|| grantor.clone());
-        let GrantorStatus { epoch, mut report, .. } = grantor;
-        report.clock.ms = wall_ms;
-        context.observations.add_to_report(now, &mut report);
-        let own_report = epoch.map(|epoch| (context.node, AgedReport { epoch, age_ms: 0, report }));
-        reports.extend(own_report);
+        reports.extend(context.own_report(grantor));
         let raft = context.consensus.status();
         let NodeContext { node, purpose, .. } = *context;
         let failing_dependencies = context.observations.dependencies.report();

@@ -1,5 +1,5 @@
 //! The first phase of the demo. It turns three processes into a cluster that grants licenses, with
-//! the steps that an operator takes: `cluster init`, `cluster join`, and `cloud enroll`, which
+//! the steps that an operator takes after `leasehold setup`: a start of the nodes, and `cloud enroll`, which
 //! fetches the entitlement (the signed list of licenses) from the vendor's server, the License
 //! Node.
 
@@ -49,17 +49,9 @@ pub(super) async fn bootstrap_with(
         cluster.answers(index).await?;
     }
     let names: Vec<String> = cluster.nodes().iter().map(|node| node.name.clone()).collect();
-    print_step(&format!("{} run and answer", names.join(", ")))?;
-    let cluster_id = cluster.found().await?;
-    print_step(&format!(
-        "leasehold cluster init         {} has founded cluster {cluster_id}",
-        names[0]
-    ))?;
-    for (index, name) in names.iter().enumerate().skip(1) {
-        cluster.join(index).await?;
-        print_step(&format!("leasehold cluster join         {name} has joined it"))?;
-    }
+    print_step(&format!("leasehold setup                {} run with its files", names.join(", ")))?;
     wait_for_voters(cluster).await?;
+    print_step("they have formed their cluster")?;
     cluster.vendor.order_sets("the first order", sets)?;
     cluster.vendor.start(&[]).await?;
     let url = cluster.vendor.url();
@@ -110,7 +102,7 @@ async fn wait_for_voters(cluster: &Cluster) -> anyhow::Result<()> {
         let seconds = VOTERS_TIMEOUT.as_secs();
         anyhow::ensure!(
             started_at.elapsed() < VOTERS_TIMEOUT,
-            "not every node has a vote {seconds} s after it joined"
+            "not every node has a vote {seconds} s after its start"
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }

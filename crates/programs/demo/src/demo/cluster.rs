@@ -11,9 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use leasehold_client::{Endpoint, Security, VendorKeys};
-use leasehold_local_cluster::ca::{
-    DevelopmentCertificates, ValidityPeriod, client_security, engine_security, tls_files_of,
-};
+use leasehold_local_cluster::ca::{client_security, engine_security, tls_files_of};
 use leasehold_local_cluster::cluster::ClusterProcesses;
 use leasehold_local_cluster::layout::{NodeLayout, NodePorts, PlainTextListeners};
 use leasehold_local_cluster::license_node::LicenseNode;
@@ -21,9 +19,10 @@ use leasehold_local_cluster::operator::{AdminCli, OperatorClient};
 use leasehold_local_cluster::ports::free_address;
 use leasehold_local_cluster::process::serve_command;
 use leasehold_local_cluster::wan::{ReachableAddresses, SimulatedWan};
-use leasehold_transport::{Role, TlsFiles};
-use leasehold_types::names::{ClusterId, NodeId};
+use leasehold_transport::TlsFiles;
 use leasehold_wire::v1;
+
+use super::setup;
 
 /// Nodes that form one cluster, or will form one. The parameter `index` of a method is the position
 /// of the node's site in the list of sites. Engines are the cluster's license clients.
@@ -44,8 +43,6 @@ pub struct Cluster {
 /// answers well within a second. It takes longer on a machine that compiles at the same time.
 const NODE_START_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long the certificates are valid. No demo is kept running for so long.
-const CERTIFICATE_DAYS: u32 = 30;
 
 impl Cluster {
     /// Prepares one node in each of `sites`, and starts nothing. `program` is the path of
@@ -58,21 +55,11 @@ impl Cluster {
         sites: &[&str],
         round_trip: Option<Duration>,
     ) -> anyhow::Result<Self> {
-        let names = sites.iter().map(|site| format!("{site}-1"));
-        let distinct_sites: BTreeSet<&str> = sites.iter().copied().collect();
-        let engine_names = distinct_sites.into_iter().flat_map(engine_names);
-        let certificate_plan = DevelopmentCertificates {
-            clients: engine_names.map(|name| (Role::Engine, name)).collect(),
-            nodes: (1..).map(NodeId).zip(names).collect(),
-            hosts: Vec::new(),
-            validity: ValidityPeriod::days(CERTIFICATE_DAYS),
-        };
-        let processes = ClusterProcesses::prepare("leasehold-demo-", &certificate_plan)?;
-        let certificates_dir = processes.certificates_dir();
+        let processes = ClusterProcesses::new("leasehold-demo-")?;
+        let home = processes.path();
         let mut wan = round_trip.map(SimulatedWan::new);
         let mut nodes = Vec::new();
-        let mut operators = Vec::new();
-        for ((id, name), site) in certificate_plan.nodes.into_iter().zip(sites) {
+        for (index, site) in sites.iter().enumerate() {
             let ports = NodePorts { dashboard: Some(free_address()?), ..NodePorts::find_free()? };
             // If the demo simulates a WAN, other sites connect to these addresses. A proxy there
             // delays the traffic and forwards it to the node's own ports.
@@ -84,11 +71,11 @@ impl Cluster {
                 wan.add_node(proxy_addresses, node_addresses).await?;
             }
             let layout = NodeLayout {
-                id: id.0,
-                directory: processes.path().join(&name),
-                name,
+                id: index as u64 + 1,
+                directory: setup::node_folder(home, index),
+                name: format!("{site}-1"),
                 site: (*site).to_owned(),
-                certificates_dir: certificates_dir.clone(),
+                certificates_dir: PathBuf::new(),
                 ports,
                 peer_address: wan.is_some().then_some(proxy_addresses.peers),
                 timings: None,
@@ -97,14 +84,17 @@ impl Cluster {
                 cloud_section: String::new(),
                 plain_text: PlainTextListeners::Http,
             };
-            layout.write_config()?;
-            operators
-                .push(OperatorClient::new(ports.admin, tls_files_of(&certificates_dir, "admin"))?);
             nodes.push(layout);
         }
-        let admin_cli = AdminCli::new(&program, tls_files_of(&certificates_dir, "admin"));
         // Without a given root key, the License Node generates one.
-        let vendor = LicenseNode::prepare(&program, processes.path().join("license-node"), None)?;
+        let vendor = LicenseNode::prepare(&program, home.join("license-node"), None)?;
+        let fleets = BTreeSet::from_iter(sites.iter().copied()).into_iter().flat_map(engine_names);
+        setup::write_files(&program, home, &vendor.root_key_path(), &nodes, fleets).await?;
+        let admin = tls_files_of(&setup::admin_folder(home), "admin");
+        let operators =
+            nodes.iter().map(|node| OperatorClient::new(node.ports.admin, admin.clone()));
+        let operators = operators.collect::<Result<_, _>>()?;
+        let admin_cli = AdminCli::new(&program, admin);
         Ok(Self { program, processes, nodes, operators, admin_cli, vendor, latency_proxies: wan })
     }
 
@@ -124,11 +114,9 @@ impl Cluster {
         self.processes.path()
     }
 
-    /// Returns the certificate and key files of `name`, which is `admin`, `engine` or the name of a
-    /// node.
     #[must_use]
-    pub fn certificates(&self, name: &str) -> TlsFiles {
-        tls_files_of(&self.processes.certificates_dir(), name)
+    pub fn admin_certificate(&self) -> TlsFiles {
+        tls_files_of(&setup::admin_folder(self.directory()), "admin")
     }
 
     /// Returns the addresses and security settings with which an engine at `site` reaches these
@@ -143,13 +131,14 @@ impl Cluster {
             };
             Endpoint { address: address.to_string(), site: node.site.clone() }
         };
-        let security = engine_security(&self.processes.certificates_dir());
+        let security = engine_security(&self.directory().join("cluster/engine"));
         (self.nodes.iter().enumerate().map(endpoint).collect(), security)
     }
 
     /// Returns the security settings of each named application at `site`.
     pub(super) fn named_engines(&self, site: &str) -> [Security; APPLICATIONS.len()] {
-        engine_names(site).map(|name| client_security(&self.processes.certificates_dir(), &name))
+        engine_names(site)
+            .map(|name| client_security(&setup::fleet_folder(self.directory(), &name), &name))
     }
 
     /// Starts the process of a node. [`Cluster::answers`] waits until it serves.
@@ -220,26 +209,9 @@ impl Cluster {
         self.operators[index].usage().await
     }
 
-    /// Founds (bootstraps) the cluster at the first node. The cluster trusts this demo's vendor.
-    ///
-    /// # Errors
-    /// If the node rejects the request or does not answer.
-    pub async fn found(&self) -> anyhow::Result<ClusterId> {
-        let default_timings = None;
-        self.operators[0].bootstrap(default_timings, self.vendor.root_key()?).await
-    }
-
     /// The keys with which the engines verify their vendor.
     pub(super) fn vendor_keys(&self) -> anyhow::Result<VendorKeys> {
         Ok(VendorKeys::parse(&[self.vendor.root_key()?])?)
-    }
-
-    /// Makes a node join the cluster of the first one.
-    ///
-    /// # Errors
-    /// If the node rejects the request or does not answer.
-    pub async fn join(&self, index: usize) -> anyhow::Result<()> {
-        self.operators[index].join(self.peer_address(0)).await
     }
 
     /// Runs a `leasehold` command at a node and returns its output.
@@ -279,13 +251,6 @@ impl Cluster {
 
     fn proxy_addresses(&self, index: usize) -> Option<ReachableAddresses> {
         self.latency_proxies.as_ref()?.proxy_addresses_of(index)
-    }
-
-    /// Returns the address at which the other nodes reach this node. They are all at other sites,
-    /// so this is the address of the delaying proxy, if there is one.
-    fn peer_address(&self, index: usize) -> SocketAddr {
-        let node = &self.nodes[index];
-        node.peer_address.unwrap_or(node.ports.peers)
     }
 }
 

@@ -39,7 +39,7 @@ pub(super) fn announcement(plan: &Plan) -> String {
 /// Returns commands to try while the nodes keep running.
 pub(super) fn suggested_commands(plan: &Plan, cluster: &Cluster, dashboard: &str) -> String {
     let program = plan.program.display();
-    let admin = cluster.certificates("admin");
+    let admin = cluster.admin_certificate();
     let mut text = String::from(
         "The customer has bought spare units. The engines keep calling these nodes:\n\n",
     );

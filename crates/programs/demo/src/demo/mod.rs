@@ -24,6 +24,7 @@ mod guide;
 mod licenses;
 mod observer;
 mod screen;
+mod setup;
 mod summary;
 mod timeline;
 mod two_sites;

@@ -52,7 +52,9 @@ use super::fallback_connector::{
 };
 use super::files::home_path_parser;
 use super::members::{self, LearnedAddresses, with_learned};
-use super::profile::{Profile, ProfileOption, flag_or_profile, missing_key_failure};
+use super::profile::{
+    Profile, ProfileOption, flag_or_profile, missing_key_failure, require_agreement,
+};
 use super::strangers::OtherMachines;
 
 /// Where and how to reach a node.
@@ -243,6 +245,7 @@ impl AdminOptions {
             return Ok(Self { admin: given, ..self.clone() });
         };
         let Profile { admin, ca, cert, key, plain_text, cluster, learned, .. } = profile;
+        require_agreement(["--admin", "--profile"], &given, &with_learned(&admin, &learned.admin))?;
         let options = Self {
             admin: flag_or_profile("--admin", &given, admin),
             ca: flag_or_profile("--ca", &self.ca, ca),
@@ -264,7 +267,7 @@ impl AdminOptions {
 }
 
 impl AdminTarget {
-    fn new(
+    pub(super) fn new(
         addresses: &[String],
         connector: Connector,
         cluster: Option<ClusterId>,

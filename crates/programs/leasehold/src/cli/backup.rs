@@ -37,7 +37,7 @@ pub(super) enum BackupCommand {
 #[derive(Debug, Args)]
 pub(super) struct SaveOptions {
     /// The file to write, or `-` for standard output. An earlier backup of the same cluster is replaced.
-    /// One of another cluster is kept, and gets that cluster's id into its name.
+    /// One of another cluster, or from before a recovery, is kept under another name.
     file: PathBuf,
     #[command(flatten)]
     connection: AdminOptions,
@@ -74,6 +74,9 @@ pub(super) struct RestoreOptions {
     /// vendor. Keep your engines away from it, because it grants the same units as the original.
     #[arg(long)]
     rehearsal: bool,
+    /// Restores this file, although a backup in the same folder has a later state.
+    #[arg(long)]
+    force: bool,
     /// Makes all checks, and restores nothing.
     #[arg(long)]
     dry_run: bool,
@@ -122,7 +125,9 @@ async fn save(
         let [file, kept] = [file.display(), kept.display()];
         print_notice(
             Code::Note,
-            &format!("{file} was a backup of another cluster, and is kept as {kept}"),
+            &format!(
+                "{file} was a backup of another cluster, or from before a recovery, and is kept as {kept}"
+            ),
         );
     }
     print_risks(&saved.warnings);
@@ -145,6 +150,9 @@ async fn restore(options: RestoreOptions, output: Output) -> Result<(), Failure>
     let config = NodeConfig::load(&config).map_err(anyhow::Error::from)?;
     require_owner(&config.node.data_dir)?;
     if !rehearsal {
+        if !options.force {
+            require_latest(&file, &backup)?;
+        }
         let unanswered = check_restore(&backup, &config).await.context("nothing was restored")?;
         options.other_machines.require_no_stranger(unanswered).await?;
     }
@@ -155,7 +163,8 @@ async fn restore(options: RestoreOptions, output: Output) -> Result<(), Failure>
     if options.dry_run || (!is_confirmed && !rehearsal) {
         if output == Output::Table {
             write_stdout(&format!(
-                "{}\n{}\nThe node grants nothing for {wait} after its start.\n",
+                "{}\n{}\nThe node grants nothing for {wait} after its start.\n\
+                 Not checked: whether its secret and revocations are the newest. Older ones undo a rotation.\n",
                 summary.text("is intact"),
                 rebuild_statement(longest_checkout.ms(), summary.state_unix_ms, needs_gone),
             ))?;
@@ -184,6 +193,18 @@ async fn restore(options: RestoreOptions, output: Output) -> Result<(), Failure>
             config.node.id()
         )
     })
+}
+
+/// The names of the hourly backups repeat each day, so the last in a list is rarely the latest.
+fn require_latest(file: &Path, backup: &Backup) -> Result<(), Failure> {
+    let Some((later_file, later)) = backups::find_later_backup(file, backup) else { return Ok(()) };
+    Err(Failure::failed(format!(
+        "nothing was restored, because {} has a later state: of {}, and not of {}. Restore that file, or add --force \
+         to forget the changes and revocations in between",
+        later_file.display(),
+        format_time(later.ledger.wall_ms()),
+        format_time(backup.ledger.wall_ms()),
+    )))
 }
 
 /// The node could not read files that another user, such as root, has made in its directory.

@@ -129,7 +129,7 @@ impl CallersOutput {
         let outlook = if holds_unlimited {
             "this node has no leader. When its lease ends, only sets with an autonomy can serve"
         } else {
-            "this node has no leader, so it stops granting licenses. It can't tell if other nodes serve"
+            "this node has no leader, so it stops granting licenses, except from sets with an autonomy. It can't tell if other nodes serve"
         };
         Self { headline: line("callers", outlook), ..self }
     }

@@ -135,9 +135,7 @@ pub(super) async fn run(command: CloudCommand, output: Output) -> Result<(), Fai
         }
         CloudCommand::Sync(CloudActionOptions { reason, connection }) => {
             let target = connection.target().await?;
-            let before = fetch_status(&target).await?;
-            target.call(target.cloud().ask_vendor(v1::AskVendorRequest { reason })).await?;
-            wait_for_vendor_reply(&target, &before).await?;
+            sync(&target, reason).await?;
             print_vendor_status(&target, Some(Effect::CHANGED), output).await
         }
         CloudCommand::Sample(options) => print_sample_report(&options, output).await,
@@ -174,6 +172,12 @@ pub(super) async fn run(command: CloudCommand, output: Output) -> Result<(), Fai
             )
         }
     }
+}
+
+pub(super) async fn sync(target: &AdminTarget, reason: String) -> Result<(), Failure> {
+    let before = fetch_status(target).await?;
+    target.call(target.cloud().ask_vendor(v1::AskVendorRequest { reason })).await?;
+    wait_for_vendor_reply(target, &before).await
 }
 
 async fn enroll(options: EnrollOptions, output: Output) -> Result<(), Failure> {
@@ -280,7 +284,7 @@ async fn wait_for_vendor_reply(
     }
 }
 
-async fn fetch_status(target: &AdminTarget) -> Result<v1::CloudStatusResponse, Failure> {
+pub(super) async fn fetch_status(target: &AdminTarget) -> Result<v1::CloudStatusResponse, Failure> {
     target.call(target.cloud().cloud_status(v1::CloudStatusRequest {})).await
 }
 

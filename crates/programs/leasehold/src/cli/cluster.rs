@@ -29,12 +29,6 @@ use super::{AdminTarget, Failure, Output, preview, status};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ClusterCommand {
-    /// Founds a cluster on a node that has no data yet, and prints the cluster's id. The vendor
-    /// issues entitlements for this id.
-    Init(InitOptions),
-    /// Makes a node that has no data yet join a cluster. The node gets its vote as soon as it has
-    /// the whole log.
-    Join(JoinOptions),
     /// Shows the cluster's timings. With options, changes them while the cluster runs.
     Timings(SetTimingsOptions),
     /// Lets two data centers fail over without a quorum, with today's license sets and all later ones.
@@ -45,6 +39,12 @@ pub(super) enum ClusterCommand {
     /// Shows whether the vendor has certified this cluster, and how to get the certificate. Engines
     /// that verify their vendor need it.
     Certificate(CertificateOptions),
+    /// Without `leasehold setup`: founds a cluster on a node that has no data yet, and prints the cluster's id. The vendor
+    /// issues entitlements for this id.
+    Init(InitOptions),
+    /// Without `leasehold setup`: makes a node that has no data yet join a cluster. The node gets its vote as soon as it has
+    /// the whole log.
+    Join(JoinOptions),
 }
 
 #[derive(Debug, Args)]

@@ -31,6 +31,7 @@ use super::files::home_path_parser;
 use super::print::{self, print_notice};
 use super::profile::{
     Profile, ProfileOption, flag_or_profile, is_on_command_line, missing_key_failure,
+    require_agreement,
 };
 use super::receipt::ReceiptArgument;
 use super::{Failure, Output};
@@ -437,6 +438,7 @@ impl EngineOptions {
         folder: &ClientConfig,
     ) -> Result<(Vec<String>, EngineTlsOptions, bool), Failure> {
         let engines = Vec::from_iter(folder.endpoints.iter().map(|node| node.address.clone()));
+        require_agreement(["--engines", "--folder"], &self.given_engines(), &engines)?;
         let engines = match flag_or_profile("--engines", &self.given_engines(), engines) {
             engines if !engines.is_empty() => engines,
             _ if std::env::var_os("LEASEHOLD_ENGINES").is_some() => self.given_engines(),
@@ -467,6 +469,7 @@ impl EngineOptions {
             return Ok((self.given_engines(), self.files.clone(), self.plain_text));
         };
         let Profile { engines, ca, engine_cert, engine_key, plain_text, cluster, .. } = profile;
+        require_agreement(["--engines", "--profile"], &self.given_engines(), &engines)?;
         let files = self.files.or(ca, engine_cert, engine_key);
         let mut engines = flag_or_profile("--engines", &self.given_engines(), engines);
         if let Some((first, cluster)) =

@@ -35,6 +35,7 @@ mod fanout;
 mod files;
 mod health;
 mod history;
+mod last_node;
 mod leaderless;
 mod log;
 mod members;
@@ -149,7 +150,7 @@ enum CliCommand {
     /// Runs a node until Ctrl-C or SIGTERM stops it. To try Leasehold, run `leasehold serve --dev`.
     Serve(serve::ServeOptions),
     /// Writes all files that a cluster needs: for each node, for engines, for Prometheus and for you. Run it again to
-    /// add nodes.
+    /// add or remove hosts and fleets.
     Setup(setup::SetupOptions),
     /// Checks a node's configuration without starting the node.
     #[command(subcommand)]
@@ -158,10 +159,10 @@ enum CliCommand {
     Demo(demo::DemoOptions),
     /// Measures how fast a node grants checkouts.
     Bench(bench::BenchOptions),
-    /// Founds or joins a cluster, and changes its timings and its format level.
+    /// Shows and changes the cluster's timings and format level, and sets up two data centers.
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    /// Lists, adds, promotes, removes or fences nodes.
+    /// Lists, removes or fences nodes.
     #[command(subcommand)]
     Node(node::NodeCommand),
     /// Saves, checks and restores backups of the cluster.
@@ -227,7 +228,7 @@ enum CliCommand {
     Checkin(engine::CheckinArguments),
     /// Checks whether a node answers engines, and which sites this machine reaches. This needs no certificate of an operator.
     Health(health::HealthOptions),
-    /// Makes a cluster's secret, and certificates for people and engines.
+    /// Issues, lists and revokes certificates, and rotates the cluster's secrets.
     #[command(subcommand)]
     Certs(certs::CertsCommand),
     /// Prints a script with which a shell completes commands and options. For bash:
@@ -283,7 +284,7 @@ async fn run_command(CliArguments { output, command }: CliArguments) -> Result<E
     let result = match command {
         CliCommand::Run(arguments) => return Box::pin(run::run(arguments)).await,
         CliCommand::Serve(options) => Box::pin(serve::run(&options, output)).await,
-        CliCommand::Setup(options) => setup::run(&options, output),
+        CliCommand::Setup(options) => Box::pin(setup::run(&options, output)).await,
         CliCommand::Config(command) => config::run(&command, output),
         CliCommand::Demo(options) => Box::pin(demo::run(&options, output)).await,
         CliCommand::Bench(options) => Box::pin(bench::run(&options, output)).await,

@@ -15,9 +15,9 @@ use serde::Serialize;
 
 use super::admin::{AdminOptions, BOOTSTRAP_TIMEOUT};
 use super::members::node_name;
-use super::print::{Code, Effect, print_risks};
+use super::print::{Code, Effect, print_notice, print_risks};
 use super::strangers::{self, OtherMachines};
-use super::{AdminTarget, Failure, Output, preview, status};
+use super::{AdminTarget, Failure, Output, last_node, preview, status};
 
 /// A removal waits up to 30 s for a copy of the history of use, and then takes as long as any change.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(45);
@@ -26,13 +26,11 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(45);
 pub(super) enum NodeCommand {
     /// Shows which nodes are up, with their roles and versions.
     List(AdminOptions),
-    /// Makes a new node join this cluster. The node must run, and have no data yet.
-    Add(AddOptions),
     /// Gives a learner, a member without a vote, its vote now. The learner must have the whole log.
     /// The leader does the same by itself within seconds.
     Promote(NodeActionOptions),
     /// Removes a node for good. Its id is never used again. If no other node has the history of use
-    /// yet, this waits up to 30 s for the copy.
+    /// yet, this waits up to 30 s for the copy. The last node stays, and sends the vendor the last report.
     Remove(RemoveOptions),
     /// Ends a node's lease now. Once the node has learned of that, it grants nothing until `node unfence`.
     Fence(FenceOptions),
@@ -43,6 +41,8 @@ pub(super) enum NodeCommand {
     /// Corrects the address at which the other nodes reach a member. The member must answer there
     /// already.
     SetAddress(AddressOptions),
+    /// Without `leasehold setup`: makes a new node join this cluster. The node must run, and have no data yet.
+    Add(AddOptions),
 }
 
 #[derive(Debug, Args)]
@@ -177,12 +177,25 @@ async fn remove(options: RemoveOptions, output: Output) -> Result<(), Failure> {
     let RemoveOptions { dry_run, order: NodeActionOptions { member, reason } } = options;
     let target = member.connection.target().await?;
     let node = member.node.resolve(&target, find_former_node_id).await?;
+    let mut members = status::fetch(&target).await?.nodes;
+    members.retain(|member| member.lease() != v1::LeaseState::Removed);
+    if members.iter().map(|member| member.node_id).eq([node]) {
+        last_node::send_last_report(&target, reason, dry_run).await?;
+        let result = NodeChangeOutput { node, change: "is the last" };
+        return output
+            .print_change(Effect::new(true, dry_run), &result, |_| last_node::text(node, dry_run));
+    }
     let change = Change::RemoveNode(v1::RemoveNodeRequest { node_id: node, reason: String::new() });
     if dry_run {
         return preview::dry_run(&target, change, output).await;
     }
     preview::warn(&target, change).await;
     let was_so = remove_member(&target, node, reason).await?;
+    if members.iter().any(|member| member.node_id == node && !member.is_up) {
+        let message = "this node is down, so its last usage is only on its disk. If that is readable, run \
+                       `leasehold usage salvage DIRECTORY` before you erase it";
+        print_notice(Code::Risk, message);
+    }
     print_change(output, node, was_so, ["removed"; 2])
 }
 

@@ -2,7 +2,7 @@
 //! addresses and certificates of a cluster. `--profile NAME` selects one.
 //!
 //! A flag on the command line takes precedence over the profile, and the profile over environment
-//! variables.
+//! variables. If variables name both a profile and other nodes, it is not known which is meant, so that is refused.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,6 +12,7 @@ use clap::Args;
 use leasehold_client::AddressList;
 pub(super) use leasehold_client::PROFILES_FILE;
 use leasehold_server::config::DEFAULT_ADMIN_PORT;
+use leasehold_transport::{Role, TlsFiles};
 use leasehold_types::file_text;
 use leasehold_types::limits::SETTINGS_FILE_BYTES_MAX;
 use leasehold_types::names::ClusterId;
@@ -88,11 +89,37 @@ impl ProfileOption {
 }
 
 impl Profile {
-    /// The name and the file `ca` of the first profile for operators whose file fits.
-    pub(super) fn find_by_ca(fits: impl Fn(&Path) -> bool) -> Option<(String, PathBuf)> {
-        let profiles = profile_paths().into_iter().flat_map(|file| read_profiles(&file)).flatten();
-        let mut for_operators = profiles.filter(|(_, profile)| !profile.admin.is_empty());
-        for_operators.find_map(|(name, profile)| Some((name, profile.ca.filter(|ca| fits(ca))?)))
+    /// Has the addresses and the files that this role needs.
+    pub(super) fn for_client(
+        role: Role,
+        files: TlsFiles,
+        admin: Vec<String>,
+        engines: Vec<String>,
+    ) -> Self {
+        let TlsFiles { ca, certificate, key, .. } = files;
+        let operates = role != Role::Engine;
+        let checks_out = matches!(role, Role::Engine | Role::Admin);
+        Self {
+            admin: if operates { admin } else { Vec::new() },
+            engines,
+            ca: Some(ca),
+            cert: operates.then(|| certificate.clone()),
+            key: operates.then(|| key.clone()),
+            engine_cert: checks_out.then_some(certificate),
+            engine_key: checks_out.then_some(key),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn to_section(&self, name: &str) -> anyhow::Result<String> {
+        Ok(toml::to_string(&BTreeMap::from([(name, self)]))?)
+    }
+
+    /// The first profile for operators that fits, with its name.
+    pub(super) fn find(fits: impl Fn(&str, &Self) -> bool) -> Option<(String, Self)> {
+        let mut profiles =
+            profile_paths().into_iter().flat_map(|file| read_profiles(&file)).flatten();
+        profiles.find(|(name, profile)| !profile.admin.is_empty() && fits(name, profile))
     }
 
     /// Reads a profile from the first file that has it.
@@ -191,7 +218,7 @@ pub(super) fn text_with_profile(
     name: &str,
     profile: &Profile,
 ) -> anyhow::Result<Option<String>> {
-    let section = toml::to_string(&BTreeMap::from([(name, profile)]))?;
+    let section = profile.to_section(name)?;
     if !file.exists() {
         return Ok(Some(section));
     }
@@ -203,6 +230,48 @@ pub(super) fn text_with_profile(
             "{} has another profile `{name}`: choose another name with --profile, or remove it there",
             file.display()
         ),
+    }
+}
+
+/// The text of `file` with other addresses in one profile, and all else as it is. `None` if the file lacks the profile.
+pub(super) fn text_with_addresses(
+    file: &Path,
+    name: &str,
+    admin: Vec<String>,
+    engines: Vec<String>,
+) -> Option<String> {
+    let mut text = read_text(file).ok()?;
+    for (key, addresses) in [("admin", admin), ("engines", engines)] {
+        let profiles: BTreeMap<String, BTreeMap<String, toml::Spanned<toml::Value>>> =
+            toml::from_str(&text).ok()?;
+        if let Some(written) = profiles.get(name)?.get(key) {
+            text.replace_range(written.span(), &toml::Value::from(addresses).to_string());
+        }
+    }
+    Some(text)
+}
+
+/// Refuses the `addresses` from the variable of `option`, if they are not among the `known` ones of the profile or folder,
+/// and only a variable names that, too. Otherwise a trial at a development node would change production.
+pub(super) fn require_agreement(
+    [option, source]: [&str; 2],
+    addresses: &[String],
+    known: &[String],
+) -> Result<(), Failure> {
+    let [variable, source_variable] = [option, source]
+        .map(|name| format!("LEASEHOLD_{}", name.trim_start_matches('-').to_uppercase()));
+    let is_set = std::env::var_os(&variable).is_some_and(|value| !value.is_empty());
+    let host = |address: &String| {
+        address.split('/').next().unwrap_or_default().trim().to_ascii_lowercase()
+    };
+    let other = addresses.iter().find(|address| !known.iter().any(|it| host(it) == host(address)));
+    match other.filter(|_| {
+        is_set && !known.is_empty() && !is_on_command_line(option) && !is_on_command_line(source)
+    }) {
+        Some(address) => Err(Failure::usage(format!(
+            "{variable} has {address}, but {source_variable} names other nodes: unset one of them, or give {source}"
+        ))),
+        None => Ok(()),
     }
 }
 

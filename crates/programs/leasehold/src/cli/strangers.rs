@@ -3,7 +3,7 @@
 
 use clap::Args;
 use futures::future::join_all;
-use leasehold_transport::answers_tls;
+use leasehold_transport::UnverifiedCertificate;
 
 use super::Failure;
 
@@ -23,9 +23,9 @@ impl OtherMachines {
     /// Those of the addresses that answer TLS, unless the operator has named them.
     pub(super) async fn answering_tls(&self, mut addresses: Vec<String>) -> Vec<String> {
         addresses.retain(|address| !self.other_machine.contains(address));
-        let probes = addresses
-            .into_iter()
-            .map(async |address| answers_tls(&address).await.then_some(address));
+        let probes = addresses.into_iter().map(async |address| {
+            UnverifiedCertificate::fetch_at(&address).await.and(Some(address))
+        });
         join_all(probes).await.into_iter().flatten().collect()
     }
 }

@@ -51,7 +51,12 @@ pub(super) async fn depart(
     };
     // Without the marker, the long way still works.
     let can_return = may_return && chooses_own_id(config) && directory.mark_removed().is_ok();
-    format!("{usage}. {}", if can_return { RESTART } else { JOIN_AGAIN })
+    let keys =
+        config.backup_dir.as_ref().map_or_default(|folder| format!(" and in {}", folder.display()));
+    format!(
+        "{usage}. The cluster's keys stay in its data directory{keys}. {}",
+        if can_return { RESTART } else { JOIN_AGAIN }
+    )
 }
 
 /// Repeats the request, which is idempotent, with each batch of spooled reports.

@@ -71,6 +71,9 @@ impl Listeners {
         let pseudonyms =
             config.log.suppress_sensitive_data.then(Pseudonyms::generate).transpose()?;
         let clients = ClientRegistry::new(pseudonyms.clone());
+        let revoked = config.read_revoked();
+        revoked.problem.inspect(|problem| tracing::error!("revocations may be missing: {problem}"));
+        clients.revoke(&revoked.ids);
         let mut bind = |kind, listener: &mut ListenerConfig| {
             // A revocation must never cut nodes off from each other.
             let registry = if kind == ListenerKind::Peers {
@@ -243,7 +246,7 @@ impl Listeners {
 /// A certificate or a key can't be used, so the node would not start.
 pub fn check_files(config: &NodeConfig) -> Result<Vec<String>, StartError> {
     config.formation()?;
-    let mut problems = BTreeSet::new();
+    let mut problems = BTreeSet::from_iter(config.read_revoked().problem);
     // A bad certificate revocation list is not fatal, because a node falls back to the lists that
     // it used before. So report it, and check the other files without it.
     let mut without_bad_revocations = |tls: &TlsConfig| {

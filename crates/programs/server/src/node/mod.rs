@@ -168,9 +168,8 @@ impl Node {
         let dialer = Dialer::Network(connector.clone().with_ack_timeout(ack_timeout));
         let OpenedState { member_parts, directory, announcement } =
             open_state(&config, &mode, dialer, &listeners).await?;
-        let (clock, (member, mut tasks)) = (member_parts.clock.clone(), Member::new(member_parts));
-        // The grantor's reports to the leader include how many engine connections this node has.
-        tasks.grantor.report_connections(listeners.engine_connection_budget());
+        let (clock, (member, tasks)) = (member_parts.clock.clone(), Member::new(member_parts));
+        member.context.observations.watch_engine_connections(listeners.engine_connection_budget());
 
         let mut system = ActorSystem::new();
         let stages = ShutdownStages::new(&mut system);

@@ -168,11 +168,13 @@ impl ShutdownStages {
         self.edge.spawn("own addresses", |stop| address_checker.run(stop));
         let registry = RegistryTask::open(member.context.clone(), &config.node.data_dir);
         self.edge.spawn("client certificates", |stop| registry.run(stop));
-        let folder = config.backup_dir.clone().unwrap_or(config.node.data_dir.join("backups"));
-        let backups = BackupTask::new(member.context.clone(), folder);
-        let consensus = member.context.consensus.clone();
-        self.edge
-            .spawn("backups", |stop| floor::run_above(consensus, stop.clone(), backups.run(stop)));
+        if !config.node.is_witness {
+            let backups = BackupTask::new(member.context.clone(), config);
+            let consensus = member.context.consensus.clone();
+            self.edge.spawn("backups", |stop| {
+                floor::run_above(consensus, stop.clone(), backups.run(stop))
+            });
+        }
         self.edge.spawn("announcer", |stop| announcer.run(stop));
         if let Some(formation) = member.formation_task(config.timings) {
             self.edge.spawn("formation", |stop| formation.run(stop));

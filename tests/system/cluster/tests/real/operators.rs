@@ -206,6 +206,7 @@ async fn holders_history_and_usage_agree_with_the_engines_while_nodes_and_leader
         cluster.wait_until_ready(killed).await;
     }
     wait_for_running_calls(engines.use_log(), 8, TIMEOUT).await;
+    let mut last_seen = None;
     wait_until("all figures agree", TIMEOUT, async || {
         let holders = run_admin_json(&mut cluster, survivor, &["who"]).await;
         let held_units =
@@ -223,6 +224,9 @@ async fn holders_history_and_usage_agree_with_the_engines_while_nodes_and_leader
             row["went_without"].as_u64(),
             denied.map(|row| row["counted"].as_u64()).sum(),
         ];
+        if last_seen.replace(actual) != Some(actual) {
+            println!("held, peak, went without, denied: {actual:?}");
+        }
         (actual == [8, 8, denials, denials].map(Some)).then_some(())
     })
     .await;

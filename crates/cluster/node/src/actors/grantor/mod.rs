@@ -37,10 +37,8 @@ use leasehold_leader::allocator::message::{HeartbeatRequest, OpenLeaseRequest};
 use leasehold_ledger::id::{NodeId, ProcessId};
 use leasehold_ledger::time::{Moment, Now};
 use leasehold_messages::{
-    ConnectionUse, GrantorReport, OpenLeaseOutcome, OpenLeaseResponse, PeerRequest, PeerRequestKey,
-    PeerResponse,
+    OpenLeaseOutcome, OpenLeaseResponse, PeerRequest, PeerRequestKey, PeerResponse,
 };
-use leasehold_transport::FairSemaphore;
 use peer_calls::{PeerCallBatcher, PeerCallKind};
 use state::GrantorState;
 use tokio::runtime::Handle;
@@ -96,9 +94,6 @@ struct GrantorThread {
     peer_calls: PeerCallBatcher<(PeerRequestKey, Bytes)>,
     completions: JoinSet<GrantorCompletion>,
     status_due: Moment,
-    /// The semaphore that limits engines' connections. `None` in simulations, which have no
-    /// listener.
-    connection_budget: Option<FairSemaphore>,
 }
 
 /// The result of a task that the actor has spawned.
@@ -148,15 +143,8 @@ impl GrantorTask {
             peer_calls: PeerCallBatcher::new(),
             completions: JoinSet::new(),
             status_due: Moment::default(),
-            connection_budget: None,
         };
         Self { inbox, grantor, actor_thread }
-    }
-
-    /// Adds two numbers to the grantor's heartbeats: how many engine connections are open, and how
-    /// many more the node can accept.
-    pub fn report_connections(&mut self, budget: FairSemaphore) {
-        self.actor_thread.connection_budget = Some(budget);
     }
 
     /// # Errors
@@ -270,18 +258,11 @@ impl GrantorThread {
                 });
             }
             PeerRequest::Heartbeat { epoch, seq, last_answered_seq, since, mut report } => {
-                context.observations.add_to_report(now(&self.clock).steady, &mut report);
+                context.complete_report(&mut report);
                 // The checkpoint (version and digest) lets the cluster detect a diverged replica.
                 // So it must come from this node's own replica, not from data that the leader sent.
                 let applied =
                     Some(self.context.consensus.read(|replica| replica.ledger.checkpoint()));
-                let connections = self.connection_budget.as_ref().map(|budget| {
-                    let (open, available) = budget.usage();
-                    ConnectionUse { open: open as u64, available: available as u64 }
-                });
-                let disk_wait_ms =
-                    u64::try_from(context.consensus.disk_wait().as_millis()).unwrap_or(u64::MAX);
-                let report = GrantorReport { connections, disk_wait_ms, ..*report };
                 let request = HeartbeatRequest {
                     node,
                     epoch,
@@ -289,7 +270,7 @@ impl GrantorThread {
                     last_answered_seq,
                     since,
                     applied,
-                    report,
+                    report: *report,
                 };
                 self.completions.spawn(async move {
                     let answer = context.heartbeat(request).await;

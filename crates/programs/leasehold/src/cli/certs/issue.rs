@@ -1,26 +1,25 @@
 //! `leasehold certs issue`: a certificate for a person or an engine, and the profile with which the
 //! command line finds it and the nodes.
 
-use std::collections::BTreeMap;
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Args;
 use leasehold_authority::{
-    Authorities, CERTIFICATE_MODE, CertificateSubject, IssuedCertificate, KEY_MODE, ValidityPeriod,
-    tls_files_of,
+    Authorities, CERTIFICATE_MODE, CertificateSubject, IssuedCertificate, KEY_MODE, LOOPBACK_HOSTS,
+    ValidityPeriod, tls_files_of,
 };
 use leasehold_server::config::{DEFAULT_ADMIN_PORT, DEFAULT_ENGINES_PORT};
 use leasehold_transport::{Callers, Credentials, Identity, Role, TlsFiles, parse_certificates};
 use leasehold_types::file_text::parse_output_path;
-use leasehold_types::names::Address;
 use serde::Serialize;
 
 use super::{create_private_folder, parse_client};
 use crate::cli::files::replace_file;
-use crate::cli::print::Effect;
+use crate::cli::print::{Code, Effect, print_notice};
 use crate::cli::profile::{PROFILES_FILE, Profile, text_with_profile, user_folder};
+use crate::cli::setup::running::find_own_nodes;
 use crate::cli::{Failure, Output};
 
 #[derive(Debug, Args)]
@@ -28,7 +27,7 @@ pub(in crate::cli) struct IssueOptions {
     /// Who gets the certificate, such as viewer=alice. The roles are viewer, operator, admin and engine.
     #[arg(value_name = "ROLE=NAME", value_parser = parse_client)]
     client: (Role, String),
-    /// The file authority.secret, which `leasehold certs secret` has written.
+    /// The file authority.secret, in the cluster's folder.
     #[arg(long, value_name = "FILE")]
     authority: PathBuf,
     /// A folder to hand over, with the certificate, its key, ca.pem and the profile. Without this option,
@@ -61,20 +60,20 @@ pub(in crate::cli) struct ProfileOptions {
 pub(in crate::cli) const PERSON_DAYS: u32 = 365;
 const MAX_NAME_BYTES: usize = 64;
 
-pub(in crate::cli) struct CertificateRequest<'a> {
-    pub(in crate::cli) role: Role,
-    pub(in crate::cli) name: &'a str,
-    pub(in crate::cli) days: u32,
+pub(super) struct CertificateRequest<'a> {
+    pub(super) role: Role,
+    pub(super) name: &'a str,
+    pub(super) days: u32,
     /// `None`: the folder with this user's profiles.
-    pub(in crate::cli) out: Option<&'a Path>,
-    pub(in crate::cli) profile: &'a ProfileOptions,
-    pub(in crate::cli) may_replace: bool,
+    pub(super) out: Option<&'a Path>,
+    pub(super) profile: &'a ProfileOptions,
+    pub(super) may_replace: bool,
 }
 
 /// A certificate whose files can be written without harm.
-pub(in crate::cli) struct PreparedFiles {
+pub(super) struct PreparedFiles {
     /// Each path with its content and its permissions.
-    pub(in crate::cli) contents: Vec<(PathBuf, String, u32)>,
+    contents: Vec<(PathBuf, String, u32)>,
     summary: IssuedFiles,
 }
 
@@ -95,7 +94,7 @@ pub(in crate::cli) struct IssuedFiles {
     is_for_this_user: bool,
 }
 
-pub(in crate::cli) fn run(options: &IssueOptions, output: Output) -> Result<(), Failure> {
+pub(in crate::cli) async fn run(options: &IssueOptions, output: Output) -> Result<(), Failure> {
     let IssueOptions { client: (role, name), authority, out, profile, days, replace } = options;
     let authorities =
         Authorities::read(authority, Callers::Clients).map_err(anyhow::Error::from)?;
@@ -107,6 +106,17 @@ pub(in crate::cli) fn run(options: &IssueOptions, output: Output) -> Result<(), 
         profile,
         may_replace: *replace,
     };
+    // Every node has a certificate for these, and a forwarded port may lead to another cluster for now.
+    let hosts =
+        profile.host.iter().filter(|host| !LOOPBACK_HOSTS.contains(&host.trim_matches(['[', ']'])));
+    let addresses = Vec::from_iter(hosts.map(|host| format!("{host}:{DEFAULT_ADMIN_PORT}")));
+    let answering = find_own_nodes(authority, &authorities, &addresses, &[]).await?;
+    for address in addresses.iter().filter(|address| !answering.contains(address)) {
+        print_notice(
+            Code::Incomplete,
+            &format!("{address} was not checked, because no node of this cluster answers there"),
+        );
+    }
     if let Some(certificate) = request.find_issued(&authorities)?.filter(|_| !replace) {
         let text =
             format!("unchanged: {} exists. To renew it, add --replace\n", certificate.display());
@@ -116,11 +126,14 @@ pub(in crate::cli) fn run(options: &IssueOptions, output: Output) -> Result<(), 
             |_| text,
         );
     }
-    output.print_change(
-        Effect::CHANGED,
-        &request.prepare(&authorities)?.write()?,
-        IssuedFiles::text,
-    )
+    let issued = request.prepare(&authorities)?.write()?;
+    if *replace && issued.replaced.is_none() {
+        print_notice(
+            Code::Note,
+            &format!("there was no certificate of {name} to replace, so this one is new"),
+        );
+    }
+    output.print_change(Effect::CHANGED, &issued, IssuedFiles::text)
 }
 
 /// No program renews its own certificate, so an expiry would only cause an outage. A revocation ends it.
@@ -151,34 +164,19 @@ impl CertificateRequest<'_> {
     }
 
     /// The certificate that an earlier run of this request has written, if it is still valid.
-    pub(in crate::cli) fn find_issued(
-        &self,
-        authorities: &Authorities,
-    ) -> anyhow::Result<Option<PathBuf>> {
+    fn find_issued(&self, authorities: &Authorities) -> anyhow::Result<Option<PathBuf>> {
         let (base, folder) = self.location()?;
         let files = tls_files_of(&base.join(folder), self.name);
-        let certificate = files.certificate.clone();
-        let chain =
-            parse_certificates(&certificate, &std::fs::read(&certificate).unwrap_or_default());
-        let identity = chain.ok().and_then(|chain| Identity::from_certificate(chain.first()?).ok());
-        let is_valid = identity.is_some_and(|identity| identity.roles.contains(&self.role))
-            && is_of_cluster(&files.ca, authorities)
-            && Credentials::open(files).is_ok();
-        Ok(is_valid.then_some(certificate))
+        let identity = read_chain(&files.certificate)
+            .first()
+            .and_then(|der| Identity::from_certificate(der).ok());
+        let has_role = identity.is_some_and(|identity| identity.roles.contains(&self.role));
+        Ok((has_role && is_current(&files, authorities)).then_some(files.certificate))
     }
 
-    pub(in crate::cli) fn prepare(
-        &self,
-        authorities: &Authorities,
-    ) -> Result<PreparedFiles, Failure> {
+    pub(super) fn prepare(&self, authorities: &Authorities) -> Result<PreparedFiles, Failure> {
         let Self { role, name, days, .. } = *self;
-        // The key of `x` and the certificate of `x-key` would have the same file.
-        if !is_valid_name(name) || name == "ca" || name.ends_with("-key") {
-            return Err(Failure::usage(format!(
-                "`{name}` can't be a name here: expected up to {MAX_NAME_BYTES} letters, digits, `.`, `-`, `_` \
-                 and `@`, but not `ca` or `…-key`"
-            )));
-        }
+        parse_client_name(name).map_err(Failure::usage)?;
         let (base, folder) = self.location()?;
         let relative = tls_files_of(Path::new(folder), name);
         let TlsFiles { ca, certificate, key, .. } = tls_files_of(&base.join(folder), name);
@@ -189,7 +187,7 @@ impl CertificateRequest<'_> {
             let file = file.display();
             return Err(Failure::failed(format!("{file} exists: to renew it, add --replace")));
         }
-        let issued = self.issue(authorities)?;
+        let issued = issue_to(authorities, role, name, days)?;
         let mut contents = vec![
             (ca.clone(), authorities.public_pem(), CERTIFICATE_MODE),
             (key.clone(), issued.key, KEY_MODE),
@@ -219,41 +217,46 @@ impl CertificateRequest<'_> {
         Ok(PreparedFiles { contents, summary })
     }
 
-    /// A file of profiles that has only this one, for the folder of the certificate.
-    pub(in crate::cli) fn profile_text(&self) -> anyhow::Result<String> {
-        let profile = self.profile_for(tls_files_of(Path::new(""), self.name));
-        Ok(toml::to_string(&BTreeMap::from([(&self.profile.profile, profile)]))?)
-    }
-
-    fn issue(&self, authorities: &Authorities) -> anyhow::Result<IssuedCertificate> {
-        let subject = CertificateSubject {
-            identity: Identity::new(self.role, self.name),
-            hosts: Vec::new(),
-            validity: ValidityPeriod::days(self.days),
-        };
-        Ok(authorities.signer(Callers::Clients)?.issue(&subject)?)
-    }
-
-    fn profile_for(&self, TlsFiles { ca, certificate, key, .. }: TlsFiles) -> Profile {
+    fn profile_for(&self, files: TlsFiles) -> Profile {
         let at_port =
             |port| self.profile.host.iter().map(|host| format!("{host}:{port}")).collect();
-        let operates = self.role != Role::Engine;
-        let checks_out = matches!(self.role, Role::Engine | Role::Admin);
-        Profile {
-            admin: if operates { at_port(DEFAULT_ADMIN_PORT) } else { Vec::new() },
-            engines: at_port(DEFAULT_ENGINES_PORT),
-            ca: Some(ca),
-            cert: operates.then(|| certificate.clone()),
-            key: operates.then(|| key.clone()),
-            engine_cert: checks_out.then_some(certificate),
-            engine_key: checks_out.then_some(key),
-            ..Profile::default()
-        }
+        Profile::for_client(
+            self.role,
+            files,
+            at_port(DEFAULT_ADMIN_PORT),
+            at_port(DEFAULT_ENGINES_PORT),
+        )
     }
 }
 
+pub(in crate::cli) fn issue_to(
+    authorities: &Authorities,
+    role: Role,
+    name: &str,
+    days: u32,
+) -> anyhow::Result<IssuedCertificate> {
+    let subject = CertificateSubject {
+        identity: Identity::new(role, name),
+        hosts: Vec::new(),
+        validity: ValidityPeriod::days(days),
+    };
+    Ok(authorities.signer(Callers::Clients)?.issue(&subject)?)
+}
+
+/// Whether the files can be used, and the authority that signs now has issued the certificate.
+pub(in crate::cli) fn is_current(files: &TlsFiles, authorities: &Authorities) -> bool {
+    read_chain(&files.certificate).first().is_some_and(|der| authorities.is_of_client_signer(der))
+        && Credentials::open(files.clone()).is_ok()
+}
+
+/// Empty if the file has no certificate.
+pub(in crate::cli) fn read_chain(file: &Path) -> Vec<Vec<u8>> {
+    let chain = parse_certificates(file, &std::fs::read(file).unwrap_or_default());
+    chain.iter().flatten().map(|der| der.to_vec()).collect()
+}
+
 /// Without a copy, a replaced certificate that no node has seen could never be revoked.
-fn copy_of_earlier(certificate: &Path) -> Option<(PathBuf, String, u32)> {
+pub(in crate::cli) fn copy_of_earlier(certificate: &Path) -> Option<(PathBuf, String, u32)> {
     let id = super::revoke::read_id(certificate).ok()?;
     Some((
         certificate.with_extension(format!("pem.{id}")),
@@ -264,25 +267,26 @@ fn copy_of_earlier(certificate: &Path) -> Option<(PathBuf, String, u32)> {
 
 /// Whether the file has one of these authorities.
 pub(in crate::cli) fn is_of_cluster(ca: &Path, authorities: &Authorities) -> bool {
-    let existing =
-        parse_certificates(ca, &std::fs::read(ca).unwrap_or_default()).unwrap_or_default();
     let own = parse_certificates(ca, authorities.public_pem().as_bytes()).unwrap_or_default();
-    existing.iter().any(|certificate| own.contains(certificate))
+    read_chain(ca).iter().any(|der| own.iter().any(|it| it[..] == der[..]))
 }
 
 /// A file `ca.pem` is brought up to date, unless other certificates need it for another cluster.
-fn require_same_cluster(ca: &Path, authorities: &Authorities) -> Result<(), Failure> {
-    if !ca.exists() || is_of_cluster(ca, authorities) {
-        return Ok(());
-    }
-    Err(Failure::failed(format!(
-        "{} is for another cluster: choose another --profile or folder, or remove the old one",
+pub(in crate::cli) fn require_same_cluster(
+    ca: &Path,
+    authorities: &Authorities,
+) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        !ca.exists() || is_of_cluster(ca, authorities),
+        "{} is for another cluster, or a rotation lies between it and these secrets. If these are the newest, delete that \
+         file. For another cluster, choose another --profile or folder",
         ca.display()
-    )))
+    );
+    Ok(())
 }
 
 impl PreparedFiles {
-    pub(in crate::cli) fn write(self) -> anyhow::Result<IssuedFiles> {
+    pub(super) fn write(self) -> anyhow::Result<IssuedFiles> {
         for (file, content, mode) in &self.contents {
             create_private_folder(file.parent().unwrap_or(Path::new("")))?;
             replace_file(file, content.as_bytes(), *mode)?;
@@ -311,7 +315,7 @@ impl IssuedFiles {
         };
         let replaced = self.replaced.as_ref().map_or_else(String::new, |file| {
             format!(
-                "The earlier one stays valid. Revoke it once nothing uses it: see `leasehold certs revoke {} --dry-run`.\n",
+                "The earlier one is not revoked. Revoke it once nothing uses it: see `leasehold certs revoke {} --dry-run`.\n",
                 file.display()
             )
         });
@@ -334,14 +338,38 @@ pub(in crate::cli) fn parse_profile_name(text: &str) -> Result<String, &'static 
     is_valid_name(text).then(|| text.to_owned()).ok_or("expected letters, digits, `.`, `-` and `_`")
 }
 
-/// Returns the host as it stands before a port.
+pub(in crate::cli) fn parse_client_name(name: &str) -> Result<String, String> {
+    // The key of `x` and the certificate of `x-key` would have the same file.
+    let is_valid = is_valid_name(name) && name != "ca" && !name.ends_with("-key");
+    is_valid.then(|| name.to_owned()).ok_or_else(|| {
+        format!(
+            "`{name}` can't be a name here: expected up to {MAX_NAME_BYTES} letters, digits, `.`, `-`, `_` and `@`, but not \
+             `ca` or `…-key`"
+        )
+    })
+}
+
+/// Returns the host as it stands before a port, and as certificates have it: in lower case, and without a final dot.
 pub(in crate::cli) fn parse_host(text: &str) -> Result<String, &'static str> {
-    let host = text.trim();
-    if let Ok(address) = host.trim_matches(['[', ']']).parse::<Ipv6Addr>() {
-        return Ok(format!("[{address}]"));
+    let host = text.trim().trim_suffix('.').to_ascii_lowercase();
+    if let Ok(address) = host.trim_matches(['[', ']']).parse::<IpAddr>() {
+        return match address {
+            _ if address.is_unspecified()
+                || address.is_multicast()
+                || address == Ipv4Addr::BROADCAST =>
+            {
+                Err("expected the address of one machine")
+            }
+            IpAddr::V4(_) => Ok(address.to_string()),
+            IpAddr::V6(_) => Ok(format!("[{address}]")),
+        };
     }
-    let is_host = !host.contains(':') && format!("{host}:1").parse::<Address>().is_ok();
-    is_host.then(|| host.to_owned()).ok_or(
-        "expected a host without a port, such as a.example. For other ports than 7400 and 7401, edit the profile",
+    if host.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') {
+        return Err("expected an IP address of four numbers up to 255, without leading zeros");
+    }
+    // TLS has the strictest rules for a name.
+    let is_host = leasehold_transport::is_dns_name(&host) && !host.ends_with('.');
+    is_host.then_some(host).ok_or(
+        "expected a host without a port, such as a.example. Other ports need an edit of the files",
     )
 }

@@ -3,12 +3,14 @@
 use clap::Args;
 use leasehold_display::Column::{Number, Text};
 use leasehold_display::{Cell, format_rows, format_timestamp};
+use leasehold_types::client_certificate::CertificateId;
 use leasehold_wire::v1;
 use serde::Serialize;
 
 use crate::cli::admin::{AdminOptions, AdminTarget};
 use crate::cli::fanout::warn_of_silent_nodes;
 use crate::cli::print::{Failure, Output, non_empty};
+use crate::cli::setup::running::SETUP_CLIENT;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct ListOptions {
@@ -40,14 +42,28 @@ pub(super) async fn run(options: &ListOptions, output: Output) -> Result<(), Fai
     let v1::ListCertificatesResponse { certificates, silent_nodes } =
         fetch(&options.connection.target().await?).await?;
     warn_of_silent_nodes(&silent_nodes, "certificates that only they have seen are");
-    let certificates = certificates.into_iter().map(CertificateRow::from).collect();
+    // Each run of `setup` has its own, and the list ends with the newest.
+    let is_of_setup = |row: &v1::ClientCertificate| {
+        row.name == SETUP_CLIENT && row.roles == ["viewer"] && row.connections == 0
+    };
+    let newest = certificates.iter().rfind(|row| is_of_setup(row)).map(|row| row.id.clone());
+    let certificates = certificates
+        .into_iter()
+        .filter(|row| !is_of_setup(row) || Some(&row.id) == newest.as_ref());
+    let certificates = certificates.map(CertificateRow::from).collect();
     output.print(&CertificatesOutput { certificates, silent_nodes }, CertificatesOutput::text)
 }
 
-pub(super) async fn fetch(target: &AdminTarget) -> Result<v1::ListCertificatesResponse, Failure> {
+pub(in crate::cli) async fn fetch(
+    target: &AdminTarget,
+) -> Result<v1::ListCertificatesResponse, Failure> {
     target
         .call(target.client_certificates().list_certificates(v1::ListCertificatesRequest {}))
         .await
+}
+
+pub(in crate::cli) fn revoked_ids(rows: &[v1::ClientCertificate]) -> Vec<CertificateId> {
+    rows.iter().filter(|row| row.is_revoked).filter_map(|row| row.id.parse().ok()).collect()
 }
 
 impl From<v1::ClientCertificate> for CertificateRow {

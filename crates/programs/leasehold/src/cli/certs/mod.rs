@@ -3,9 +3,9 @@
 
 mod dev;
 pub(super) mod issue;
-mod list;
+pub(super) mod list;
 mod revoke;
-mod rotation_check;
+mod rotate;
 pub(super) mod secret;
 
 use std::fs::DirBuilder;
@@ -18,14 +18,12 @@ use clap::Subcommand;
 use leasehold_client::Security;
 use leasehold_transport::{Credentials, Role, TlsFiles};
 
+pub(super) use self::revoke::read_id;
 use super::print::{Code, print_notice};
 use super::{Failure, Output};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum CertsCommand {
-    /// Makes the secret of a new cluster, and the authority that issues certificates to people and
-    /// engines.
-    Secret(secret::SecretOptions),
     /// Makes a certificate for a person or an engine, and a profile for the command line.
     Issue(issue::IssueOptions),
     /// Lists the certificates of engines and people that the nodes have seen. Each node remembers the 5,000
@@ -35,8 +33,11 @@ pub(super) enum CertsCommand {
     /// invitations within 5 seconds. A node that is cut off follows when it returns. A new certificate
     /// under the same name works.
     Revoke(revoke::RevokeOptions),
-    /// Replaces the secret of a running cluster, or the authority of its clients, in three steps.
-    Rotate(secret::RotateOptions),
+    /// Replaces both secrets of a running cluster, as when an administrator leaves. Each run checks the last step at the
+    /// nodes, takes the next, and says what to copy where.
+    Rotate(rotate::RotateOptions),
+    /// Makes only the secrets of a new cluster, for Helm or an installation by hand. `leasehold setup` makes them, too.
+    Secret(secret::SecretOptions),
     /// Makes a certificate authority, and certificates for nodes, an operator and an engine. Not
     /// for production: the authority's private key is among the files.
     Dev(dev::DevOptions),
@@ -45,10 +46,10 @@ pub(super) enum CertsCommand {
 pub(super) async fn run(command: &CertsCommand, output: Output) -> Result<(), Failure> {
     match command {
         CertsCommand::Secret(options) => secret::create(options, output),
-        CertsCommand::Issue(options) => issue::run(options, output),
+        CertsCommand::Issue(options) => Box::pin(issue::run(options, output)).await,
         CertsCommand::List(options) => list::run(options, output).await,
         CertsCommand::Revoke(options) => revoke::run(options, output).await,
-        CertsCommand::Rotate(options) => secret::rotate(options, output).await,
+        CertsCommand::Rotate(options) => Box::pin(rotate::run(options, output)).await,
         CertsCommand::Dev(options) => dev::run(options, output),
     }
 }

@@ -1,12 +1,14 @@
-//! `leasehold certs revoke`: finds a certificate's id, and has the cluster reject it.
+//! `leasehold certs revoke`: finds a certificate's id, and has the cluster reject it. The cluster's folder records
+//! the revocation, too, so that it outlasts a restore or a replacement.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
-use std::path::Path;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
+use leasehold_authority::Authorities;
 use leasehold_display::{format_count, format_engine_instance, format_list};
 use leasehold_transport::{Identity, Role, certificate_id, parse_certificates};
 use leasehold_types::client_certificate::CertificateId;
@@ -15,13 +17,21 @@ use serde::Serialize;
 
 use crate::cli::admin::{AdminOptions, AdminTarget};
 use crate::cli::print::{Code, Effect, Failure, Output, non_empty, print_notice};
+use crate::cli::setup::clients::find_profile;
+use crate::cli::setup::folder::{DEFAULT_FOLDER, certificates_of, record_revocations};
+use crate::cli::setup::running::{refusal, require_current};
+use crate::cli::status;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct RevokeOptions {
-    /// The id or name that `leasehold certs list` shows, or the certificate's file. A name must belong to
+    /// The id or name that `leasehold certs list` shows, the name of a fleet, or the certificate's file. A name must belong to
     /// only one certificate.
     #[arg(value_name = "ID|NAME|FILE", value_parser = NonEmptyStringValueParser::new())]
     certificate: String,
+    /// The cluster's folder, which then keeps the revocation for a restored or new cluster. Default: `cluster`, if that is
+    /// this cluster's.
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
     /// Why, for the event log: at most 200 bytes.
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
@@ -47,6 +57,8 @@ struct RevokeOutput {
     connections: u64,
     /// If it has connections: the engines under its name that have running calls, those with the most first.
     engines: Vec<AffectedEngine>,
+    /// The cluster's folder, if it has recorded the revocation.
+    folder: Option<PathBuf>,
 }
 
 #[derive(Debug, Serialize)]
@@ -61,14 +73,18 @@ const HOLDERS_MAX: u32 = 10_000;
 /// The text names at most so many engines.
 const LISTED_ENGINES_MAX: usize = 10;
 
+const WITHOUT_FOLDER: &str = "no folder has recorded this, so a new cluster with the same secret, or one from an older \
+    backup, would accept the certificate again. Repeat the command with --dir and the cluster's folder";
+
 /// Fits a long chain with the text that openssl prints.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 pub(super) async fn run(options: &RevokeOptions, output: Output) -> Result<(), Failure> {
-    let target = options.connection.target().await?;
+    let (target, folder) = options.connect().await?;
     let v1::ListCertificatesResponse { certificates, silent_nodes } =
         super::list::fetch(&target).await?;
-    let id = options.find_id(&certificates)?;
+    let parsed_id = options.find_id(&certificates, folder)?;
+    let (id, earlier) = (parsed_id.to_string(), super::list::revoked_ids(&certificates));
     let row = certificates.into_iter().find(|row| row.id == id).unwrap_or_default();
     // A stolen certificate must be revoked even if this list is missing.
     let engines = match find_engines(&target, &row).await {
@@ -84,6 +100,11 @@ pub(super) async fn run(options: &RevokeOptions, output: Output) -> Result<(), F
         let request = v1::RevokeCertificateRequest { id: id.clone(), reason, force: options.force };
         was_so =
             target.call(target.client_certificates().revoke_certificate(request)).await?.was_so;
+        match folder {
+            Some(folder) => record_revocations(folder, earlier.into_iter().chain([parsed_id]))
+                .context("the cluster has revoked the certificate, but its folder lacks that")?,
+            None => print_notice(Code::Risk, WITHOUT_FOLDER),
+        }
     }
     if !silent_nodes.is_empty() {
         let effect = if options.dry_run {
@@ -100,7 +121,8 @@ pub(super) async fn run(options: &RevokeOptions, output: Output) -> Result<(), F
         );
     }
     let (name, connections, revoked) = (non_empty(row.name), row.connections, !options.dry_run);
-    let result = RevokeOutput { id, name, silent_nodes, revoked, connections, engines };
+    let folder = folder.filter(|_| revoked).map(Path::to_owned);
+    let result = RevokeOutput { id, name, silent_nodes, revoked, connections, engines, folder };
     output.print_change(Effect::new(!was_so, options.dry_run), &result, RevokeOutput::text)
 }
 
@@ -147,6 +169,12 @@ impl RevokeOutput {
             let connections = format_count(*connections, "open connection");
             format!("nothing was changed. Certificate {id}{holder} has {connections}\n")
         };
+        if let Some(folder) = &self.folder {
+            text += &format!(
+                "{} has recorded that. Update your backup of this folder\n",
+                folder.display()
+            );
+        }
         if engines.is_empty() {
             return text;
         }
@@ -170,26 +198,60 @@ impl RevokeOutput {
 }
 
 impl RevokeOptions {
-    fn find_id(&self, known: &[v1::ClientCertificate]) -> anyhow::Result<String> {
+    /// Also returns the folder, if it is this cluster's. A named one must be.
+    async fn connect(&self) -> Result<(AdminTarget, Option<&Path>), Failure> {
+        let folder = self.dir.as_deref().unwrap_or(Path::new(DEFAULT_FOLDER));
+        let authorities = Authorities::read_folder(folder).map_err(anyhow::Error::from);
+        let profile =
+            authorities.as_ref().ok().filter(|_| self.dir.is_some()).and_then(find_profile);
+        let target = self
+            .connection
+            .or_profile(profile.as_ref().map(|(name, _)| name.as_str()))
+            .target()
+            .await?;
+        let checked = async {
+            let (authorities, nodes) = (authorities?, status::fetch(&target).await?.nodes);
+            if nodes.iter().all(|node| node.node_authority.is_none()) {
+                return Err(refusal(
+                    "no node reports a cluster.secret, which a folder would belong to",
+                ));
+            }
+            require_current(folder, &authorities, &nodes)
+        };
+        match checked.await {
+            Ok(()) => Ok((target, Some(folder))),
+            Err(_) if self.dir.is_none() => Ok((target, None)),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    fn find_id(
+        &self,
+        known: &[v1::ClientCertificate],
+        folder: Option<&Path>,
+    ) -> anyhow::Result<CertificateId> {
         let text = self.certificate.trim();
-        if let Ok(id) = text.parse::<CertificateId>().map(|id| id.to_string()) {
+        if let Ok(id) = text.parse::<CertificateId>() {
             ensure!(
-                self.force || known.iter().any(|row| row.id == id),
+                self.force || known.iter().any(|row| row.id == id.to_string()),
                 "no node has seen certificate {id}: check the id, or add --force"
             );
             return Ok(id);
         }
         // Revoked ones count, so that a repeated command can't hit the successor.
-        let named: Vec<&String> =
-            known.iter().filter(|row| row.name == text).map(|row| &row.id).collect();
-        match named[..] {
-            [id] => Ok(id.clone()),
-            [] if Path::new(text).is_file() => Ok(read_id(Path::new(text))?.to_string()),
+        let seen =
+            known.iter().filter(|row| row.name == text).filter_map(|row| row.id.parse().ok());
+        let named: BTreeSet<_> = seen
+            .chain(folder.into_iter().flat_map(|folder| certificates_of(folder, text)))
+            .collect();
+        match Vec::from_iter(&named)[..] {
+            [id] => Ok(*id),
+            [] if Path::new(text).is_file() => read_id(Path::new(text)),
             [] => anyhow::bail!(
-                "`{text:.100}` is no file, and no name or id in `leasehold certs list`"
+                "`{text:.100}` is no file, no fleet in the cluster's folder, and no name or id in `leasehold certs list`"
             ),
             _ => anyhow::bail!(
-                "{text} has the certificates {}: see `leasehold certs list`, and give one id",
+                "{text} has the certificates {}: see `leasehold certs list`, and give one id or file",
                 format_list(named)
             ),
         }
@@ -197,7 +259,7 @@ impl RevokeOptions {
 }
 
 /// The id of the client certificate in a file.
-pub(super) fn read_id(file: &Path) -> anyhow::Result<CertificateId> {
+pub(in crate::cli) fn read_id(file: &Path) -> anyhow::Result<CertificateId> {
     let name = file.display();
     let unreadable = || format!("{name} can't be read");
     ensure!(

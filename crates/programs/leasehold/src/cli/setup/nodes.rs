@@ -1,46 +1,31 @@
-//! The nodes' `node.toml`: those that the folder has already, and those of new hosts.
+//! The nodes' `node.toml` in a cluster's folder. People edit them, so each run only adds hosts to `members`, or removes them.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
-use std::net::IpAddr;
-use std::path::Path;
-use std::str::FromStr;
+use std::path::{Path, PathBuf};
 
-use anyhow::Context;
-use leasehold_types::names::SiteName;
+use anyhow::{Context, ensure};
+use leasehold_server::config::{Machine, NodeConfig, host_of};
+use leasehold_types::names::{Address, SiteName};
 use serde::Deserialize;
 use toml::Spanned;
 
-use crate::cli::Failure;
-use crate::cli::certs::issue::parse_host;
+use super::hosts::Host;
 use crate::cli::profile::read_text;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Host {
-    /// As it stands before a port.
-    pub(super) name: String,
-    pub(super) site: SiteName,
-    pub(super) is_witness: bool,
-}
+pub(super) const NODE_FILE: &str = "node.toml";
 
 pub(super) struct NodeFile {
+    /// Has the name of the node's folder.
     pub(super) host: Host,
     pub(super) text: String,
+    pub(super) config: NodeConfig,
+    /// As they are written, in the order of `config`.
+    members: Spanned<Vec<String>>,
 }
 
-/// The keys of a `node.toml` that this command needs.
 #[derive(Deserialize)]
 struct WrittenConfig {
-    node: WrittenNode,
     cluster: WrittenCluster,
-}
-
-#[derive(Deserialize)]
-struct WrittenNode {
-    name: Option<String>,
-    site: SiteName,
-    #[serde(default)]
-    witness: bool,
 }
 
 #[derive(Deserialize)]
@@ -48,144 +33,91 @@ struct WrittenCluster {
     members: Spanned<Vec<String>>,
 }
 
-const MAX_HOSTS: usize = 100;
-
-impl FromStr for Host {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let (host, rest) =
-            text.split_once('=').ok_or("expected HOST=SITE, such as a.example=east")?;
-        let site = rest.strip_suffix(",witness");
-        if site.unwrap_or(rest).contains(',') {
-            return Err("expected a space between two hosts".to_owned());
-        }
-        Ok(Self {
-            name: parse_host(&host.to_ascii_lowercase())
-                .map_err(|_| "expected a host without a port, such as a.example")?,
-            site: site.unwrap_or(rest).parse().map_err(|error| format!("{error}"))?,
-            is_witness: site.is_some(),
-        })
-    }
-}
-
-/// Returns the files of the earlier hosts and of the `given` ones, all with the same members, and the new hosts.
-pub(super) fn merge(
-    folder: &Path,
-    given: &[Host],
-) -> Result<(Vec<NodeFile>, Vec<String>), Failure> {
-    let earlier = read_earlier(folder)?;
-    let mut hosts: Vec<Host> = earlier.iter().map(|(file, _)| file.host.clone()).collect();
-    for host in given {
-        match hosts.iter().find(|known| known.name == host.name) {
-            None => hosts.push(host.clone()),
-            Some(known) if known == host => {}
-            Some(Host { name, site, .. }) => {
-                return Err(Failure::usage(format!(
-                    "{name} is set up differently already, in site {site}. To change that, remove the node, and delete {}",
-                    folder.join(name).display()
-                )));
-            }
-        }
-    }
-    if !(1..=MAX_HOSTS).contains(&hosts.len()) {
-        return Err(Failure::usage(format!(
-            "give 1 to {MAX_HOSTS} hosts, such as a.example=east b.example=west c.example=central"
-        )));
-    }
-    let members =
-        toml::Value::from(Vec::from_iter(hosts.iter().map(|host| host.name.as_str()))).to_string();
-    let new_hosts = &hosts[earlier.len()..];
-    let mut names: Vec<String> =
-        earlier.iter().filter_map(|(_, config)| config.node.name.clone()).collect();
-    let mut files = Vec::new();
-    for (mut file, config) in earlier {
-        file.text.replace_range(config.cluster.members.span(), &members);
-        files.push(file);
-    }
-    for host in new_hosts {
-        let name = host.node_name(&names);
-        files.push(NodeFile { host: host.clone(), text: host.config_text(&name, &members) });
-        names.push(name);
-    }
-    Ok((files, new_hosts.iter().map(|host| host.name.clone()).collect()))
+/// The folder of each host, in the cluster's folder.
+pub(super) fn host_folders(cluster: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let mut folders = super::folder::list(&cluster.join("nodes"))?;
+    folders.retain(|folder| folder.join(NODE_FILE).exists());
+    Ok(folders)
 }
 
 /// In the order of their list of members.
-fn read_earlier(folder: &Path) -> anyhow::Result<Vec<(NodeFile, WrittenConfig)>> {
-    if !folder.exists() {
-        return Ok(Vec::new());
-    }
-    let mut earlier = Vec::new();
-    for entry in
-        std::fs::read_dir(folder).with_context(|| format!("{} can't be read", folder.display()))?
-    {
-        let entry = entry?;
-        let path = entry.path().join("node.toml");
-        if !path.exists() {
-            continue;
+pub(super) fn read_all(cluster: &Path) -> anyhow::Result<Vec<NodeFile>> {
+    let mut by_address = BTreeMap::new();
+    for folder in host_folders(cluster)? {
+        let (path, name) = (folder.join(NODE_FILE), folder.file_name().unwrap_or_default());
+        let node = NodeFile::parse(&name.to_string_lossy(), read_text(&path)?)
+            .with_context(|| format!("{} is not valid", path.display()))?;
+        let address = node.config.peer_address();
+        if let Some(other) = by_address.insert(address.clone(), node) {
+            anyhow::bail!(
+                "{} and the folder of {} are both for {address}: move the copy out of `nodes`",
+                folder.display(),
+                other.host.name
+            );
         }
-        let text = read_text(&path)?;
-        let config: WrittenConfig =
-            toml::from_str(&text).with_context(|| format!("{} is not valid", path.display()))?;
-        let name = entry.file_name().to_string_lossy().into_owned();
-        let host = Host { name, site: config.node.site.clone(), is_witness: config.node.witness };
-        earlier.push((NodeFile { host, text }, config));
     }
-    earlier.sort_by_key(|(NodeFile { host, .. }, config)| {
-        (
-            config.cluster.members.get_ref().iter().position(|member| *member == host.name),
-            host.name.clone(),
-        )
+    let mut nodes = Vec::from_iter(by_address.into_values());
+    nodes.sort_by_cached_key(|node| {
+        node.addresses().iter().position(|member| member.as_str() == node.config.peer_address())
     });
-    Ok(earlier)
+    Ok(nodes)
 }
 
-impl Host {
-    fn address(&self) -> Option<IpAddr> {
-        self.name.trim_matches(['[', ']']).parse().ok()
+impl NodeFile {
+    pub(super) fn parse(host: &str, text: String) -> anyhow::Result<Self> {
+        let machine =
+            Machine { host_name: host.trim_matches(['[', ']']).to_owned(), has_address: |_| false };
+        let config = NodeConfig::parse_for(&machine, &text, Path::new(""))?;
+        ensure!(config.cluster.is_some(), "it has no section [cluster]");
+        let members = toml::from_str::<WrittenConfig>(&text)?.cluster.members;
+        let (site, is_witness) = (config.node.site.clone(), config.node.is_witness);
+        Ok(Self { host: Host { name: host.to_owned(), site, is_witness }, text, config, members })
     }
 
-    /// The first part of the host name, or else such as `east-1`.
-    fn node_name(&self, taken: &[String]) -> String {
-        let label =
-            self.name.split('.').next().filter(|_| self.address().is_none()).map(str::to_owned);
-        let numbered = (1..=MAX_HOSTS).map(|number| format!("{}-{number}", self.site));
-        label.into_iter().chain(numbered).find(|name| !taken.contains(name)).unwrap_or_default()
+    pub(super) fn addresses(&self) -> &[Address] {
+        self.config.cluster.as_ref().map_or(&[], |cluster| &cluster.members)
     }
 
-    fn config_text(&self, name: &str, members: &str) -> String {
-        let Self { name: host, site, is_witness } = self;
-        // Several nodes on one machine differ in their loopback addresses.
-        let is_loopback = self.address().is_some_and(|address| address.is_loopback());
-        let listen = match self.address() {
-            _ if is_loopback => host,
-            Some(IpAddr::V6(_)) => "[::]",
-            Some(IpAddr::V4(_)) | None => "0.0.0.0",
-        };
-        let mut text = format!(
-            "# `leasehold setup` keeps `members` up to date, and leaves the rest to you.\n\
-             [node]\nname = \"{name}\"\nsite = \"{site}\"\npeer_address = \"{host}:7402\"\n{}{}\n\
-             [cluster]\nmembers = {members}\nsecret_file = \"cluster.secret\"\ntrust = [\"{}\"]\n",
-            if *is_witness { "witness = true\n" } else { "" },
-            if is_loopback { "data_dir = \"data\"\n" } else { "" },
-            super::VENDOR_KEY_FILE,
-        );
-        let closed = "tls = { require_client_certificate = true }\n";
-        let listeners = [
-            ("engines", 7400, closed),
-            ("admin", 7401, ""),
-            ("peers", 7402, ""),
-            ("http", 7403, closed),
-            ("dashboard", 7404, "tls = {}\n"),
-        ];
-        for (section, port, tls) in
-            listeners.into_iter().filter(|(.., tls)| is_loopback || !tls.is_empty())
-        {
-            let _ = write!(text, "\n[{section}]\nlisten = \"{listen}:{port}\"\n{tls}");
+    pub(super) fn lists(&self, host: &str) -> bool {
+        self.addresses().iter().any(|member| is_at(member, host))
+    }
+
+    /// The list of members without the hosts that `leave`, and with those that `join`.
+    pub(super) fn members_after(&self, leave: &[String], join: &[String]) -> Vec<String> {
+        let stays = |address: &Address, host: &String| !is_at(address, host) || join.contains(host);
+        let entries = self.members.get_ref().iter().zip(self.addresses());
+        let kept = entries.filter(|(_, address)| leave.iter().all(|host| stays(address, host)));
+        let new = join.iter().filter(|host| !self.lists(host));
+        kept.map(|(entry, _)| entry).chain(new).cloned().collect()
+    }
+
+    pub(super) fn change_members(
+        &mut self,
+        leave: &[String],
+        join: &[String],
+    ) -> anyhow::Result<()> {
+        let members = self.members_after(leave, join);
+        if members != *self.members.get_ref() {
+            let mut text = self.text.clone();
+            text.replace_range(self.members.span(), &toml::Value::from(members).to_string());
+            *self = Self::parse(&self.host.name, text)?;
         }
-        text
+        Ok(())
     }
+
+    pub(super) fn engine_address(&self) -> Option<String> {
+        let [engines, _] = self.config.advertised_addresses();
+        engines.filter(|_| !self.host.is_witness).map(|address| address.to_string())
+    }
+
+    pub(super) fn admin_address(&self) -> Option<String> {
+        let [_, admin] = self.config.advertised_addresses();
+        admin.map(|address| address.to_string())
+    }
+}
+
+fn is_at(address: &Address, host: &str) -> bool {
+    host_of(address) == host.trim_matches(['[', ']'])
 }
 
 pub(super) fn layout_warning(nodes: &[NodeFile]) -> Option<String> {

@@ -26,9 +26,10 @@ use recording::{ClusterScrape, MetricsRecording};
 
 use crate::scripts::assert_succeeds;
 
-/// Alerts that only a defect in the product can trigger, each with the reason. `rules.test.yml`
+/// Alerts that only a defect, or no node at all, can trigger, each with the reason. `rules.test.yml`
 /// shows with synthetic metrics that they fire.
-const ONLY_BY_DEFECTS: [(&str, &str); 4] = [
+const ONLY_BY_DEFECTS: [(&str, &str); 5] = [
+    ("LeaseholdNoTargets", "it is about Prometheus, and no node is scraped"),
     ("LeaseholdCallersUnknown", "a leader stops counting callers only because of a bug"),
     ("LeaseholdActorRestarted", "an actor fails only because of a bug"),
     (

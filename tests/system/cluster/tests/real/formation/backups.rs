@@ -21,12 +21,14 @@ async fn a_node_saves_its_own_backup_and_the_cluster_forms_again_around_the_rest
         files.find(|file| file.path().extension().is_some_and(|extension| extension == "backup"))
     });
     std::fs::copy(own_backup.await.path(), deployment.path("backup")).unwrap();
+    let verified = deployment.run(&format!("backup verify backup --cluster {cluster}")).await;
+    verified.assert_exit(0, "is intact");
+    let status = deployment.operator(0).status().await.unwrap();
+    assert_eq!(status.last_backup_unix_ms, Some(0), "a backup in the data directory counts");
+    assert_backup_passes_through_pipes(&deployment);
     deployment
         .wait_for_status(0, "the backup", |status| status.last_backup_unix_ms > Some(0))
         .await;
-    let verified = deployment.run(&format!("backup verify backup --cluster {cluster}")).await;
-    verified.assert_exit(0, "is intact");
-    assert_backup_passes_through_pipes(&deployment);
 
     // Two empty nodes are a majority of the list, and one of them is its first.
     deployment.lose_disk(0);

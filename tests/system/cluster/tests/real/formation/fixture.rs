@@ -64,6 +64,15 @@ pub(super) fn settings() -> ClusterSettings {
     ClusterSettings { timings: Timings { checkout_ttl_ms: 16_000, ..quick.timings }, ..quick }
 }
 
+pub(super) fn timings_section() -> String {
+    let Timings { lease_ms, heartbeat_ms, checkout_ttl_ms, margin_ms, election_max_ms, .. } =
+        settings().timings;
+    format!(
+        "[timings]\nlease_ms = {lease_ms}\nheartbeat_ms = {heartbeat_ms}\ncheckout_ttl_ms = {checkout_ttl_ms}\n\
+         margin_ms = {margin_ms}\nelection_max_ms = {election_max_ms}\n"
+    )
+}
+
 impl Deployment {
     /// Makes a secret and a profile, and gives each machine its files. Starts no node.
     pub(super) async fn with_secret() -> Self {
@@ -95,7 +104,7 @@ impl Deployment {
         deployment
     }
 
-    fn new(operator_dir: &'static str) -> Self {
+    pub(super) fn new(operator_dir: &'static str) -> Self {
         let directory = tempfile::Builder::new().prefix("leasehold-test-").tempdir().unwrap();
         std::fs::write(directory.path().join("vendor.public.pem"), VENDOR_PUBLIC_KEY).unwrap();
         let ports = MACHINES.map(|_| NodePorts::find_free().unwrap());
@@ -113,17 +122,12 @@ impl Deployment {
     /// Writes the machine's `node.toml`. It ends with the section `[cluster]`, and `last_lines`.
     pub(super) fn configure(&self, machine: usize, last_lines: &str) {
         let NodePorts { engines, admin, peers, http, .. } = self.ports[machine];
-        let Timings { lease_ms, heartbeat_ms, checkout_ttl_ms, margin_ms, election_max_ms, .. } =
-            settings().timings;
-        let members = self.member_list(MACHINES);
+        let (members, timings) = (self.member_list(MACHINES), timings_section());
         let text = format!(
             "[node]\nsite = 'site-{machine}'\ndata_dir = 'data'\npeer_address = '{peers}'\n\
              [engines]\nlisten = '{engines}'\n[admin]\nlisten = '{admin}'\n\
              [peers]\nlisten = '{peers}'\n[http]\nlisten = '{http}'\n\
-             [timings]\nlease_ms = {lease_ms}\nheartbeat_ms = {heartbeat_ms}\n\
-             checkout_ttl_ms = {checkout_ttl_ms}\nmargin_ms = {margin_ms}\n\
-             election_max_ms = {election_max_ms}\n\
-             [cluster]\nmembers = {members}\ntrust = ['../vendor.public.pem']\n{last_lines}\n"
+             {timings}[cluster]\nmembers = {members}\ntrust = ['../vendor.public.pem']\n{last_lines}\n"
         );
         std::fs::create_dir_all(self.machine_path(machine, "")).unwrap();
         std::fs::write(self.machine_path(machine, "node.toml"), text).unwrap();

@@ -16,7 +16,7 @@ pub(super) const LONG_CALLS: CallPattern = CallPattern {
     wait_ms: 1_000,
 };
 /// Calls that begin and end all the time.
-const SHORT_CALLS: CallPattern =
+pub(super) const SHORT_CALLS: CallPattern =
     CallPattern { concurrent_calls: 1, duration_range_ms: (300, 1_000), ..LONG_CALLS };
 const ALL_LONG_CALLS: usize = MACHINES.len() * LONG_CALLS.concurrent_calls;
 

@@ -6,6 +6,7 @@ mod certificates;
 mod client_certificates;
 mod configuration;
 mod fixture;
+mod folder;
 mod founding;
 mod load;
 mod replacement;
