@@ -17,6 +17,9 @@ def test_a_chart_shows_values_and_zooms_in_the_browsers_time_zone(one_node, sign
     person = sign_in(one_node.nodes[0], "viewer", timezone_id=ZONE, has_touch=True)
     page, day = person.page, in_days(-5)
     plot = page.get_by_role("slider")
+    # A young chart begins with the first recorded minute, which may be after the first entitlement.
+    until("use is recorded", lambda: "Peak 4" in person.open("/usage", feature="asr.tier2").text())
+    one_node.install()
     person.open("/usage", feature="asr.tier2")
     page.get_by_label(f"From ({ZONE})").fill(f"{day}T08:00")
     page.get_by_label("Until").fill(f"{day}T12:00")

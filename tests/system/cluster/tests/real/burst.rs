@@ -20,8 +20,16 @@ const FEATURE: &str = SOLD_UNITS.0;
 const BOUGHT: u64 = SOLD_UNITS.1;
 const RUSH: u64 = BOUGHT + 45;
 const TIMEOUT: Duration = Duration::from_mins(1);
-/// Enough for a busy node. The check-in of a dead node's call takes seconds, and the line goes on meanwhile.
-const CHECKIN_WAIT: Duration = Duration::from_millis(300);
+/// Between two calls of a line. A call counts until its check-in arrives, so without a pause a line could count twice.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// When a call had its license.
+struct Call {
+    /// From the grant to the call's end.
+    certainly: Range<Instant>,
+    /// From the request until the check-in is answered, or the pause is over.
+    possibly: Range<Instant>,
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_statement_has_the_time_above_the_bought_units_and_no_caller_is_denied() {
@@ -46,7 +54,7 @@ async fn the_statement_has_the_time_above_the_bought_units_and_no_caller_is_deni
         .await;
         cluster.kill_9(leader);
     };
-    calls.extend(tokio::join!(keep_lines_busy(&engines, RUSH, 6), failover).0);
+    calls.extend(tokio::join!(keep_lines_busy(&engines, RUSH, 5), failover).0);
     join_all(engines.iter().map(Client::flush)).await;
 
     // The leader bills a second at most one checkout's lifetime later.
@@ -66,11 +74,14 @@ async fn the_statement_has_the_time_above_the_bought_units_and_no_caller_is_deni
     let sum = |kind: &str, field: &str| -> f64 {
         rows.iter().filter(|row| row["kind"] == kind).map(|row| row[field].as_f64().unwrap()).sum()
     };
-    let (billed, recorded) = (sum("burst", "burst_seconds"), unit_seconds_above_bought(&calls));
-    println!("billed {billed} unit-seconds, and the engines have recorded {recorded:.0}");
+    let billed = sum("burst", "burst_seconds");
+    let least = unit_seconds_above_bought(calls.iter().map(|call| &call.certainly));
+    let most = unit_seconds_above_bought(calls.iter().map(|call| &call.possibly));
+    println!("billed {billed} unit-seconds, and the engines have recorded {least:.0} to {most:.0}");
     // The rush begins at any moment between two samples, which gains or loses up to half of one.
     let sampling_error = (RUSH - BOUGHT) as f64 / 2.0;
-    assert!((billed - recorded).abs() <= 0.05 * recorded + sampling_error, "{rows:?}");
+    let margin = 0.05 * least + sampling_error;
+    assert!((least - margin..=most + margin).contains(&billed), "{rows:?}");
     let peaks =
         rows.iter().filter_map(|row| row["burst_peaks"].as_object()).flat_map(|days| days.values());
     let peak = peaks.filter_map(Value::as_u64).max().unwrap();
@@ -119,26 +130,30 @@ fn billed_lines(csv: &str) -> BTreeSet<Vec<&str>> {
     lines.filter(|line| !line[0].is_empty()).collect()
 }
 
-/// Each line makes calls of 3 to 6 s, one after the other. Returns when each call had its license.
-async fn keep_lines_busy(engines: &[Client], lines: u64, calls_each: u64) -> Vec<Range<Instant>> {
+/// Each line makes calls of 3 to 6 s, one after the other. The first calls of all lines overlap.
+async fn keep_lines_busy(engines: &[Client], lines: u64, calls_each: u64) -> Vec<Call> {
     let lines = (0..lines).zip(engines.iter().cycle()).map(async |(line, engine)| {
         let mut calls = Vec::new();
         for call in 0..calls_each {
+            let asked = Instant::now();
             let guard = engine.checkout(&[(FEATURE, 1)]).await.expect("no caller is denied");
             let began = Instant::now();
             tokio::time::sleep(Duration::from_millis(3_000 + (line * 977 + call * 1_301) % 3_000))
                 .await;
             guard.usage(FEATURE, Usage { recognitions: 1, ..Usage::default() });
-            calls.push(began..Instant::now());
-            // A call counts until its check-in arrives, so the line's next call must not overtake that.
-            let _ = tokio::time::timeout(CHECKIN_WAIT, guard.checkin()).await;
+            let ended = Instant::now();
+            // The check-in of a dead node's call takes seconds, and the line goes on meanwhile.
+            let _ = tokio::time::timeout(PAUSE, guard.checkin()).await;
+            calls.push(Call { certainly: began..ended, possibly: asked..Instant::now() });
+            tokio::time::sleep_until((ended + PAUSE).into()).await;
         }
         calls
     });
-    join_all(lines).await.concat()
+    join_all(lines).await.into_iter().flatten().collect()
 }
 
-fn unit_seconds_above_bought(calls: &[Range<Instant>]) -> f64 {
+fn unit_seconds_above_bought<'a>(calls: impl Iterator<Item = &'a Range<Instant>>) -> f64 {
+    let calls = Vec::from_iter(calls);
     let mut changes: Vec<Instant> = calls.iter().flat_map(|call| [call.start, call.end]).collect();
     changes.sort();
     let above = changes.windows(2).flat_map(|span| {
