@@ -594,6 +594,8 @@ tests:
       - { series: 'leasehold_contact_age_seconds{job="leasehold",instance="east"}', values: '260000x60' }
       - { series: 'leasehold_contact_age_seconds{job="leasehold",instance="west"}', values: '270000x60' }
       - { series: 'leasehold_contact_left_seconds{job="leasehold",instance="east"}', values: '4924000x60' }
+      - { series: 'leasehold_contact_age_seconds{job="air-gap",instance="east"}', values: '2600000x60' }
+      - { series: 'leasehold_reports_by_file{job="air-gap",instance="east"}', values: '1x60' }
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 10m

@@ -673,8 +673,8 @@ groups:
     interval: 10s
     rules:
       - alert: LeaseholdVendorNotHeard
-        # The cluster reports once a day. After a failure, it tries again within minutes to hours.
-        expr: min by (job) (leasehold_contact_age_seconds) > 3 * 86400
+        # The cluster reports once a day. After a failure, it tries again within minutes to hours. Files take weeks.
+        expr: min by (job) (leasehold_contact_age_seconds) > 3 * 86400 unless on (job) leasehold_reports_by_file == 1
         for: 5m
         labels: { severity: warning }
         annotations:

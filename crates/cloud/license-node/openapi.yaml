@@ -420,12 +420,16 @@ components:
         contract_end: { anyOf: [{ $ref: "#/components/schemas/Day" }, { type: "null" }] }
         maintenance_until: { anyOf: [{ $ref: "#/components/schemas/Day" }, { type: "null" }] }
     RenewalOfAll:
-      description: Moves the dates of all sets forward, except of those that have ended or have a successor. It needs at least one of the dates
+      description: >-
+        Moves the dates of all running contracts forward. It needs at least one of the dates. It is a conflict until `also` or `except` names
+        each contract that has ended, has a gap, or is followed by another one with one of its features
       type: object
       additionalProperties: false
       properties:
         contract_end: { anyOf: [{ $ref: "#/components/schemas/Day" }, { type: "null" }] }
         maintenance_until: { anyOf: [{ $ref: "#/components/schemas/Day" }, { type: "null" }] }
+        also: { description: Contracts that are renewed, type: array, items: { $ref: "#/components/schemas/DottedName" } }
+        except: { description: Contracts that stay as they are, type: array, items: { $ref: "#/components/schemas/DottedName" } }
     NewOrder:
       description: It needs at least one change. They apply in the sequence `sets`, `units`, `renew`, `renew_all`, `remove`
       examples: [{ reference: PO-4712, units: [{ set: production, feature: asr.tier1, delta: 20 }] }]

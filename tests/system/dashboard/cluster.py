@@ -213,9 +213,9 @@ class Cluster:
         self.hosts = ",".join(f"{self.network}.{it}" for it in range(1, 10))
         self.vendor_address = f"{self.network}.9:27410"
 
-    def form(self, **configuration):
+    def form(self, *certificate_options, **configuration):
         names = ",".join(node.name for node in self.nodes)
-        self.certify("--node", names, "--client", CLIENTS)
+        self.certify("--node", names, "--client", CLIENTS, *certificate_options)
         (self.certificates / "revoked").write_text("# None yet.\n")
         run("license-node", "keygen", "--out", self.folder / "keys")
         for node in self.nodes:

@@ -402,6 +402,8 @@ def test_an_order_is_placed_once_and_only_as_it_was_shown(bank):
         return bank.request("/order", form, port=port, Cookie=cookie)
 
     fewer = {"token": token, "id": 1, "what": "units", "set": "production", "reference": "fewer"}
+    form = bank.request("/order?id=1&what=units&set=production", Cookie=cookie)
+    fewer |= {name: hidden(form, name) for name in ["serial", "customer"]}
     for typed in ["20", "-101", "-100", "+1.5"]:
         assert (
             'name="units:asr.tier1" aria-invalid' in submit(fewer | {"units:asr.tier1": typed}).text

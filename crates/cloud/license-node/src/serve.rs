@@ -5,7 +5,7 @@
 //! clusters and the background tasks. It also sets up the staff's listener, metrics and logging.
 
 use std::io::IsTerminal;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +21,8 @@ use leasehold_office::store::location::Location;
 use leasehold_office::store::{VendorDatabase, is_unavailable};
 use leasehold_office::vault::{ActiveVault, files};
 use leasehold_transport::{
-    Listener, ListenerKind, ListenerLimits, OpenFileBudget, ServerTls, TlsFiles, Transport,
-    serve_http,
+    AddressRange, Listener, ListenerKind, ListenerLimits, OpenFileBudget, ServerTls, TlsFiles,
+    Transport, serve_http,
 };
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -78,10 +78,10 @@ pub(crate) struct ServeOptions {
     /// Accepts reports of test clusters, whose days are shorter.
     #[arg(long)]
     accept_test_clusters: bool,
-    /// The address of a reverse proxy in front of this server. Its header X-Forwarded-For then says
+    /// The address or network of a reverse proxy in front of this server, such as 10.0.8.0/24. Its header X-Forwarded-For then says
     /// who sent a request. May be repeated.
-    #[arg(long, value_name = "IP")]
-    behind_proxy: Vec<IpAddr>,
+    #[arg(long, value_name = "IP", value_parser = |text: &str| AddressRange::try_from(text.to_owned()))]
+    behind_proxy: Vec<AddressRange>,
     #[command(flatten)]
     portal: PortalOptions,
 }

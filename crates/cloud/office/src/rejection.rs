@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use leasehold_types::names::FeatureId;
+use leasehold_types::names::{FeatureId, SetName};
 
 /// `Display` gives the text for the command line. API and pages show only `message`.
 #[derive(Debug, thiserror::Error)]
@@ -23,6 +23,8 @@ pub enum TermConflict {
     Units(FeatureId),
     /// The last term would end before it starts.
     EndBeforeStart,
+    /// A renewal of all sets does not say whether it means this contract.
+    Undecided(SetName),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

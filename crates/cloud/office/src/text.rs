@@ -1,10 +1,62 @@
-//! Text that people type: the checks when it is entered, and the escaping when it is printed.
+//! Text that people type: how it is checked, stored and compared, and the escaping when it is printed.
 
 use anyhow::{bail, ensure};
 use leasehold_types::entitlement::is_printable;
 use leasehold_types::limits::CUSTOMER_CHARACTERS_MAX;
+use unicode_normalization::UnicodeNormalization as _;
+use unicode_normalization::char::is_combining_mark;
+
+use crate::rejection::{Rejection, RejectionKind};
 
 const CONTACT_CHARACTERS_MAX: usize = 2_000;
+
+/// Returns a name or reference as it is stored: composed (NFC), and with one plain space between its words.
+pub(crate) fn parse_name(field: &str, text: &str) -> anyhow::Result<String> {
+    check_name(field, text.trim())?;
+    let name = normalize(text);
+    // A few characters are longer when they are composed.
+    check_length(field, &name, CUSTOMER_CHARACTERS_MAX)?;
+    Ok(name)
+}
+
+fn normalize(text: &str) -> String {
+    Vec::from_iter(text.split_whitespace()).join(" ").nfc().collect()
+}
+
+/// Names or references with the same key are the same. Word processors replace hyphens by dashes.
+pub fn name_key(text: &str) -> String {
+    normalize(text).to_lowercase().replace(|sign| matches!(sign, '\u{2010}'..='\u{2015}'), "-")
+}
+
+/// A search also ignores accents, so that `muller` finds `Müller`.
+pub(crate) fn search_key(text: &str) -> String {
+    let key = name_key(text);
+    if key.is_ascii() { key } else { key.nfkd().filter(|sign| !is_combining_mark(*sign)).collect() }
+}
+
+/// A pattern for `lower(…) LIKE`, which all texts with the same [`name_key`] match, and few others.
+pub(crate) fn like_pattern(text: &str) -> String {
+    let key = name_key(text);
+    format!("%{}%", Vec::from_iter(key.split(|sign: char| !sign.is_ascii_alphanumeric())).join("%"))
+}
+
+/// Chooses among the `stored` names with the [`name_key`] of `typed`. There are several only from releases up to 0.6.0,
+/// and then the spelling must be exact.
+pub(crate) fn choose_spelling(
+    field: &str,
+    typed: &str,
+    mut stored: Vec<String>,
+) -> Result<Option<String>, Rejection> {
+    if stored.iter().any(|name| name == typed) {
+        return Ok(Some(typed.to_owned()));
+    }
+    if stored.len() > 1 {
+        let names = join(stored.iter().map(|name| quoted(name)));
+        let message = format!("{} may mean any of {names}: type one exactly", quoted(typed));
+        return Err(RejectionKind::Conflict.of(field, message));
+    }
+    Ok(stored.pop())
+}
 
 /// Checks a name or reference by the rules that an entitlement has for its customer's name. `field`
 /// is the subject of the error, such as "the customer's name".

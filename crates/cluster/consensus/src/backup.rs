@@ -11,6 +11,7 @@ use std::io;
 
 use leasehold_ledger::id::{ClusterId, NodeId};
 use leasehold_ledger::{InvariantViolation, Ledger, Level, SupportedLevels, UnsupportedLevel};
+use leasehold_types::certificate::RotationState;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -27,6 +28,9 @@ const CHECKSUM_BYTES: usize = 32;
 pub struct Backup {
     pub header: BackupHeader,
     pub ledger: Ledger,
+    /// The authorities of nodes and of clients in the secret of the node that saved it. Release 0.6.0 ignores this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub authorities: Option<[RotationState; 2]>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,7 +94,7 @@ impl Consensus {
             saved_unix_ms,
             level: ledger.level(),
         };
-        Some(Backup { header, ledger })
+        Some(Backup { header, ledger, authorities: None })
     }
 }
 
@@ -165,7 +169,7 @@ mod tests {
             saved_unix_ms: 5,
             level: Level(level),
         };
-        Backup { header, ledger: Ledger::default() }
+        Backup { header, ledger: Ledger::default(), authorities: None }
     }
 
     #[test]

@@ -179,7 +179,7 @@ impl ClusterOverview {
         } else if self.status.entitlement_serial == 0 {
             Some("no entitlement is installed")
         } else if self.cloud.contact() == v1::ContactState::Lapsed {
-            Some("the vendor could not be reached for too long")
+            Some("there was no reply from the vendor for too long")
         } else if !self.nodes().any(may_grant) {
             Some("all nodes are down or fenced")
         } else if self.features.values().all(|feature| feature.entitled == 0) {

@@ -38,6 +38,6 @@ pub use leasehold_storage::{
 };
 pub use node::{
     Node, RunError, StartError, StartOptions, StatedOrigin, check_files, check_restore,
-    restore_backup, serve_as_removed,
+    has_older_secret, restore_backup, serve_as_removed,
 };
 pub use service_manager::notify_address;

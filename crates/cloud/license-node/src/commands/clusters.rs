@@ -265,6 +265,11 @@ pub(super) async fn answer_report_file(
     }
     file::write_output(&options.out, &reply.sealed_reply)?;
     writeln!(out, "{}: bring {} to the cluster", reply.outcome, options.out.display())?;
+    if reply.outcome == "repeated"
+        && let Some(warning) = office.reply_warning(reply.cluster).await?
+    {
+        writeln!(out, "{warning}")?;
+    }
     Ok(())
 }
 

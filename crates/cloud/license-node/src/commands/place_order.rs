@@ -8,12 +8,13 @@ use anyhow::{bail, ensure};
 use clap::Args;
 use leasehold_help::script::{Code, say};
 use leasehold_office::contracts::issuer::OrderChange;
+use leasehold_office::contracts::renewals::RenewalOfAll;
 use leasehold_office::contracts::sets_file::SetsFile;
 use leasehold_office::file;
 use leasehold_office::operations::Office;
-use leasehold_office::operations::orders::{Delivery, OrderConditions, OrderRequest, PlacedOrder};
-use leasehold_office::store::codes::DEFAULT_VALID_DAYS;
-use leasehold_office::text::escape_unprintable;
+use leasehold_office::operations::delivery::Delivery;
+use leasehold_office::operations::orders::{OrderConditions, OrderRequest, PlacedOrder};
+use leasehold_office::text::{escape_unprintable, name_key};
 use leasehold_types::entitlement::Date;
 use leasehold_types::limits::ENTITLEMENT_BYTES_MAX;
 use leasehold_types::names::{FeatureId, SetName};
@@ -37,10 +38,15 @@ pub(crate) struct OrderOptions {
     /// A set whose dates `--contract-end` and `--maintenance-until` change. May be repeated.
     #[arg(long, value_name = "SET", group = "renewal")]
     renew: Vec<SetName>,
-    /// Renews all sets, including backup and burst sets. No date moves back, and a trial that is
-    /// over stays over.
+    /// Renews all running contracts, including backup and burst sets. No date moves back.
     #[arg(long, group = "renewal")]
     renew_all: bool,
+    /// Also renews this contract, although it has ended, has a gap, or another one follows it. May be repeated.
+    #[arg(long, value_name = "SET", requires = "renew_all", conflicts_with = "renew")]
+    also: Vec<SetName>,
+    /// Leaves this contract as it is, such as a trial. May be repeated.
+    #[arg(long, value_name = "SET", requires = "renew_all", conflicts_with = "renew")]
+    except: Vec<SetName>,
     /// The last day on which the renewed sets grant licenses.
     #[arg(long, value_name = "YYYY-MM-DD", requires = "renewal")]
     contract_end: Option<Date>,
@@ -76,13 +82,14 @@ pub(super) async fn place(
     let mut stderr = std::io::stderr();
     let request = options.to_request()?;
     let orders = office.orders(options.installation).await?;
-    if orders.iter().any(|order| order.reference == request.reference) {
+    if orders.iter().any(|order| name_key(&order.reference) == name_key(&request.reference)) {
         // This fails unless the request only repeats that order.
         let conditions =
             OrderConditions { fingerprint: None, accepts_losses: false, may_repeat: true };
-        let PlacedOrder { serial, .. } =
+        let PlacedOrder { serial, warnings, .. } =
             office.place_order(options.installation, &request, conditions).await?;
         out.set_field("serial", serial);
+        warnings.iter().for_each(|warning| say(Code::Risk, warning));
         return Ok(writeln!(
             out,
             "entitlement {serial}: unchanged, because this order was placed before"
@@ -108,27 +115,11 @@ pub(super) async fn place(
     let PlacedOrder { serial, delivery, .. } =
         office.place_order(options.installation, &request, conditions).await?;
     out.set_field("serial", serial);
+    writeln!(out, "entitlement {serial}: {delivery}")?;
     if let Delivery::Migration(Some(code)) = &delivery {
         out.set_field("code", code.to_string());
+        writeln!(out, "{code}")?;
     }
-    let delivery = match delivery {
-        Delivery::NextReport(cluster) => {
-            format!(
-                "cluster {cluster} gets it within an hour if it is connected, or else with its next report"
-            )
-        }
-        Delivery::Reconciliation(cluster) => format!(
-            "the cluster has the flag `set back`, and gets it only after \
-             `license-node cluster reconcile {cluster}`"
-        ),
-        Delivery::Enrollment => "the cluster that enrolls gets it".to_owned(),
-        Delivery::Migration(None) => "the customer must migrate".to_owned(),
-        Delivery::Migration(Some(code)) => format!(
-            "the customer must migrate, as docs/start/migration.md says. This activation code is valid \
-             for {DEFAULT_VALID_DAYS} days, and replaces any earlier one:\n{code}"
-        ),
-    };
-    writeln!(out, "entitlement {serial}: {delivery}")?;
     Ok(())
 }
 
@@ -157,10 +148,12 @@ impl OrderOptions {
             contract_end: self.contract_end,
             maintenance_until: self.maintenance_until,
         }));
-        changes.extend(self.renew_all.then_some(OrderChange::RenewAll {
+        changes.extend(self.renew_all.then_some(OrderChange::RenewAll(RenewalOfAll {
             contract_end: self.contract_end,
             maintenance_until: self.maintenance_until,
-        }));
+            also: self.also.iter().cloned().collect(),
+            except: self.except.iter().cloned().collect(),
+        })));
         changes.extend(self.remove.iter().cloned().map(OrderChange::Remove));
         Ok(request)
     }

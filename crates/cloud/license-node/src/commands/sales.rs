@@ -92,7 +92,7 @@ pub(crate) enum InstallationCommand {
 #[derive(Subcommand)]
 pub(crate) enum OrderCommand {
     /// Places an order: sets from a file, more units, later dates.
-    Place(OrderOptions),
+    Place(Box<OrderOptions>),
     /// Lists the orders of an installation.
     List {
         /// The installation's number, as `license-node installation list` shows it.
@@ -123,8 +123,8 @@ pub(super) async fn run_customer_command(
 ) -> anyhow::Result<()> {
     match command {
         CustomerCommand::Keep { name, contact } => {
-            let id = office.save_customer(name, contact).await?;
-            out.set_field("customer", id);
+            let (id, name) = &office.save_customer(name, contact).await?;
+            out.set_field("customer", *id);
             writeln!(out, "customer {id}: {name}")?;
             warn_of(office.duplicate_warning(name).await?);
         }
@@ -241,8 +241,8 @@ fn describe_change(change: &OrderChange) -> String {
         OrderChange::Renew { set, contract_end, maintenance_until } => {
             format!("{set}{}", dates(contract_end, maintenance_until))
         }
-        OrderChange::RenewAll { contract_end, maintenance_until } => {
-            format!("all sets{}", dates(contract_end, maintenance_until))
+        OrderChange::RenewAll(renewal) => {
+            format!("all sets{}", dates(&renewal.contract_end, &renewal.maintenance_until))
         }
     }
 }

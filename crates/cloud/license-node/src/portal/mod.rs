@@ -4,7 +4,7 @@
 mod api;
 mod pages;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +17,7 @@ use clap::Args;
 use leasehold_office::exchange::ReportHandler;
 use leasehold_office::operations::Office;
 use leasehold_office::store::VendorDatabase;
+use leasehold_transport::AddressRange;
 
 /// Enough to close the month of a large vendor, and less than the 60 s that proxies usually wait.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(50);
@@ -56,7 +57,7 @@ pub(crate) struct Portal {
     pub(crate) store: VendorDatabase,
     pub(crate) reports: Arc<ReportHandler>,
     /// The reverse proxies whose `X-Forwarded-*` headers count.
-    pub(crate) proxies: Vec<IpAddr>,
+    pub(crate) proxies: Vec<AddressRange>,
     pub(crate) is_encrypted: bool,
 }
 

@@ -33,6 +33,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of permits of the semaphore. A report takes a few milliseconds to process.
 const MAX_IN_FLIGHT_REQUESTS: usize = 64;
 
+/// Clusters ask every 50 minutes, so this is enough for 50,000 behind one address.
+const ORDER_CHECKS_PER_MINUTE: u32 = 1_000;
+
 /// With the value `file`, this header says that a person posts a report across an air gap.
 const VIA_HEADER: &str = "leasehold-via";
 
@@ -54,6 +57,8 @@ pub(crate) const OUTCOMES: [&str; 10] = [
 struct ExchangeServerState {
     report_handler: Arc<ReportHandler>,
     rate_limiter: ClientRateLimiter,
+    /// Order checks have a limit of their own, so that they never keep a report out.
+    order_check_limiter: ClientRateLimiter,
     /// Each request in flight holds one of [`MAX_IN_FLIGHT_REQUESTS`] permits. The semaphore is
     /// fair: a client gets at most half of the permits that other clients don't hold.
     semaphore: FairSemaphore,
@@ -74,7 +79,14 @@ pub(crate) fn router(
 ) -> Router {
     // The two strings are the labels `listener` and `limit` of the metric that counts rejections.
     let semaphore = FairSemaphore::new(MAX_IN_FLIGHT_REQUESTS, "exchange", "items");
-    let state = Arc::new(ExchangeServerState { report_handler, rate_limiter, semaphore, via });
+    let order_check_limiter = ClientRateLimiter::per_minute(ORDER_CHECKS_PER_MINUTE);
+    let state = Arc::new(ExchangeServerState {
+        report_handler,
+        rate_limiter,
+        order_check_limiter,
+        semaphore,
+        via,
+    });
     Router::new()
         // These routes accept any HTTP method, and their handlers reject the wrong ones with the
         // usual error. The router's own 405 would reveal which paths exist.
@@ -99,7 +111,9 @@ async fn enforce_limits(
         return record_outcome("refused", bad_request_response().await);
     }
     let client = state.rate_limiter.identify_client(&peer, request.headers());
-    if !state.rate_limiter.is_allowed(client, Instant::now()) {
+    let is_order_check = request.uri().path() == ORDER_CHECK_PATH;
+    let limiter = if is_order_check { &state.order_check_limiter } else { &state.rate_limiter };
+    if !limiter.is_allowed(client, Instant::now()) {
         return record_outcome("limited", busy_response());
     }
     let Some(_permit) = state.semaphore.try_acquire(client, 1) else {
@@ -114,7 +128,7 @@ async fn enforce_limits(
     if response.extensions().get::<RateLimitExemption>().is_none()
         && !response.status().is_server_error()
     {
-        state.rate_limiter.record_request(client, Instant::now());
+        limiter.record_request(client, Instant::now());
     }
     response
 }
@@ -165,7 +179,7 @@ async fn handle_exchange(
     }
 }
 
-/// A question can be replayed, so it counts against the rate limit.
+/// A question can be replayed, so it counts against a rate limit.
 async fn handle_order_check(
     State(state): State<Arc<ExchangeServerState>>,
     method: Method,

@@ -249,6 +249,8 @@ mod tests {
         monitor.check_clusters(&CancellationToken::new()).await.unwrap();
         assert_eq!(silent_count().await, 0, "the absence is forgotten");
         execute_sql(&store, "UPDATE clusters SET last_via = 'file', is_retired = $1", 0).await;
-        assert_eq!(silent_count().await, 1, "a report in a file needs no server");
+        assert_eq!(silent_count().await, 0, "weeks between two files are normal");
+        execute_sql(&store, "UPDATE clusters SET last_contact_at = $1", now_s() - 50 * DAY_S).await;
+        assert_eq!(silent_count().await, 1);
     }
 }

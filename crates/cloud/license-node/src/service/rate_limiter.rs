@@ -6,12 +6,11 @@
 //! the limit.
 
 use std::collections::HashMap;
-use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use axum::http::HeaderMap;
-use leasehold_transport::{PeerInfo, TrustedProxies};
+use leasehold_transport::{AddressRange, PeerInfo, TrustedProxies};
 use leasehold_types::names::ClientId;
 
 /// The limit for each address. It is high because many clusters may share one address, and each
@@ -39,8 +38,8 @@ struct RateLimitWindow {
 }
 
 impl ClientRateLimiter {
-    pub(crate) fn with_trusted_proxies(proxies: &[IpAddr]) -> Self {
-        let trusted_proxies = TrustedProxies::from_addresses(proxies);
+    pub(crate) fn with_trusted_proxies(proxies: &[AddressRange]) -> Self {
+        let trusted_proxies = TrustedProxies(proxies.to_vec());
         Self { trusted_proxies, ..Self::per_minute(MAX_REQUESTS_PER_MINUTE) }
     }
 

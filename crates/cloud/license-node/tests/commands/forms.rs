@@ -3,7 +3,8 @@
 use leasehold_office::calendar::Month;
 use leasehold_office::operations::Office;
 use leasehold_office::operations::customers::{CustomerChange, codes_fingerprint};
-use leasehold_office::operations::orders::{Delivery, OrderConditions, OrderRequest};
+use leasehold_office::operations::delivery::Delivery;
+use leasehold_office::operations::orders::{OrderConditions, OrderRequest};
 use leasehold_office::operations::submission::Submission;
 use leasehold_office::store::VendorDatabase;
 use leasehold_office::store::codes::CodeKind;

@@ -42,7 +42,7 @@ async fn names_are_checked_when_they_are_entered_and_a_stored_bad_one_can_be_cha
     let node = TestLicenseNode::open();
     node.assert_refuses("customer keep A\tB --contact x", "name has a tab at position 2");
     node.assert_refuses("installation add --customer Bank lab\u{200b}", "U+200B");
-    node.assert_refuses("order place 1 --reference PO\r --contact-days 70", "a line break");
+    node.assert_refuses("order place 1 --reference PO\r1 --contact-days 70", "a line break");
     node.assert_refuses("installation add --customer Mu\u{308}ller", "\"Mu\u{308}ller\"");
 
     let _database = node.execute("UPDATE customers SET name = 'A\t'").await;

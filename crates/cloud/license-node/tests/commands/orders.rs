@@ -30,6 +30,7 @@ fn all_sets_are_renewed_in_one_order_that_can_be_repeated_and_undone() {
     assert!(node.type_in(&renewal).contains("unchanged"));
     node.type_in("order place 1 --reference back --undo renewal --accept-losses");
     assert_eq!(sets().matches("2030-12-31").count(), 4);
+    assert!(node.type_in(&renewal).contains("was undone"));
 }
 
 #[test]
@@ -67,4 +68,83 @@ fn an_error_names_the_term_that_is_in_the_way() {
     ] {
         node.assert_refuses(&format!("order place 1 --reference wrong {options}"), expected);
     }
+}
+
+#[test]
+fn a_late_renewal_names_the_set_that_has_ended() {
+    let node = TestLicenseNode::open();
+    let yesterday = leasehold_office::calendar::today().unwrap().add_days(-1).unwrap();
+    order_set(&node, "add-on", "extra", [2026, 2030], "kind = \"production\"");
+    node.type_in(&format!("order place 1 --reference cut --renew production --contract-end {yesterday} --accept-losses"));
+    let renewal = "order place 1 --reference late --renew-all --contract-end 2031-12-31";
+    node.assert_refuses(renewal, &format!("production ended on {yesterday}: add --also SET"));
+    let renewal = format!("{renewal} --also production --except extra");
+    assert!(
+        node.type_in(&renewal).contains(&format!("production: last day {yesterday} → 2031-12-31"))
+    );
+    assert!(node.type_in(&renewal).contains("unchanged"));
+    assert!(
+        node.list_orders()
+            .contains("all sets, also production, except extra: contract until 2031-12-31")
+    );
+}
+
+#[test]
+fn a_pasted_reference_or_name_is_the_same() {
+    let node = TestLicenseNode::open();
+    let order = |reference| {
+        node.run(&[
+            "order",
+            "place",
+            "1",
+            "--reference",
+            reference,
+            "--units",
+            "production:asr.tier1=+20",
+        ])
+    };
+    order(" PO-4712");
+    for pasted in ["PO-4712", "po-4712 ", "PO\u{2013}4712\u{a0}", "PO-4712\r\n"] {
+        assert!(order(pasted).contains("unchanged"), "{pasted:?}");
+    }
+    assert!(
+        node.type_in("order place 1 --reference back --undo po-4712 --accept-losses")
+            .contains("220 → 200")
+    );
+    let keep = |name| node.run(&["customer", "keep", name, "--contact", "Eve"]);
+    keep("Mu\u{308}ller  AG");
+    assert!(keep("MÜLLER AG ").starts_with("customer 2"));
+    node.run(&["installation", "add", "--customer", "müller ag"]);
+    assert!(node.type_in("installation show muller").contains("Müller AG"));
+    assert!(keep("Muller AG").contains("another customer is called \"Müller AG\""));
+}
+
+#[tokio::test]
+async fn stored_spellings_stay_apart_and_are_named() {
+    let node = TestLicenseNode::open();
+    node.type_in("order place 1 --reference second --units production:asr.tier1=+20");
+    let _database = node
+        .execute(
+            "UPDATE orders SET reference = 'First ' WHERE reference = 'second';
+             INSERT INTO customers (id, name, contact) VALUES (7, 'BANK', 'Bob')",
+        )
+        .await;
+    let shown = node.type_in("installation show 1");
+    for namesakes in [r#"orders "first", "First " differ"#, r#"customers "BANK", "Bank" differ"#] {
+        assert!(shown.contains(namesakes), "{shown}");
+    }
+    node.assert_refuses("customer keep bank --contact Eve", r#"may mean any of "BANK", "Bank""#);
+    node.assert_refuses("order place 1 --reference back --undo FIRST", "type one exactly");
+    node.run(&[
+        "order",
+        "place",
+        "1",
+        "--reference",
+        "back",
+        "--undo",
+        "First ",
+        "--accept-losses",
+    ]);
+    node.type_in("customer rename BANK Other");
+    assert!(!node.type_in("installation show 1").contains("differ"));
 }

@@ -215,6 +215,7 @@ fn renewal_steps<'a>(
 /// Returns one line for each change, other than units, of a set that the order changes or
 /// renews. These terms are compared:
 ///
+/// * its last day, unless it is a new term,
 /// * the home site that the set is for ("floating" if the set is for all sites),
 /// * for a backup set, the sites whose outage activates it (`covers`),
 /// * the autonomy, which is how long an isolated site may keep granting the set's units,
@@ -236,7 +237,10 @@ pub(crate) fn describe_other_changes(before: &[LicenseSet], after: &[LicenseSet]
             set.covers.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
         };
         let autonomy = |set: &LicenseSet| AutonomySeconds(set.autonomy_s.unwrap_or(0)).to_string();
+        let last_day =
+            |set: &LicenseSet| same.map(|_| set.contract_end.to_string()).unwrap_or_default();
         let terms = [
+            ("last day ", last_day(old), last_day(new)),
             ("", home(old), home(new)),
             ("covers ", covers(old), covers(new)),
             ("autonomy in seconds ", autonomy(old), autonomy(new)),

@@ -33,6 +33,7 @@ use leasehold_types::limits::{NAME_BYTES_MAX, SETS_MAX};
 use leasehold_types::names::{FeatureId, SetName};
 use serde::{Deserialize, Serialize};
 
+use super::renewals::RenewalOfAll;
 use crate::rejection::RejectionKind::Conflict;
 use crate::rejection::{Rejecting as _, TermConflict};
 
@@ -58,7 +59,7 @@ pub enum OrderChange {
     /// The customer leaves: removes all sets.
     End,
     /// Moves the dates of all sets forward.
-    RenewAll { contract_end: Option<Date>, maintenance_until: Option<Date> },
+    RenewAll(RenewalOfAll),
 }
 
 /// How many days an expired set is retained after a successor has replaced it. The licenses are for
@@ -78,6 +79,11 @@ pub(crate) fn apply_order(
     put_sets(&mut sets, changes, today).rejecting("sets")?;
     for change in changes {
         apply_change(&mut sets, change, today)?;
+    }
+    if sets == before && changes.iter().any(|change| matches!(change, OrderChange::RenewAll(_))) {
+        let message =
+            "the renewal changes nothing: its days are past, or no chosen set ends earlier";
+        bail!(Conflict.of("renew_all", message));
     }
     let has_successor = |old: &LicenseSet| {
         sets.iter().any(|set| set.starts > old.starts && matches_order_name(set, &old.name))
@@ -136,10 +142,7 @@ fn apply_change(
     match change {
         OrderChange::Put(_) | OrderChange::Undo(_) => {}
         OrderChange::End => sets.clear(),
-        OrderChange::RenewAll { contract_end, maintenance_until } => {
-            ensure!(!sets.is_empty(), Conflict.of("renew_all", "there is no set to renew"));
-            super::renewals::renew_all(sets, *contract_end, *maintenance_until, today);
-        }
+        OrderChange::RenewAll(renewal) => *sets = renewal.apply(sets, today)?,
         OrderChange::Remove(name) => {
             // Fails if there is no such set.
             find_sets(sets, name, "remove")?;
@@ -263,7 +266,7 @@ fn add_successor(sets: &mut Vec<LicenseSet>, ordered: &LicenseSet) {
 }
 
 /// Whether `name` in an order refers to this set: the set has that name, or is a successor of it.
-fn matches_order_name(set: &LicenseSet, name: &SetName) -> bool {
+pub(super) fn matches_order_name(set: &LicenseSet, name: &SetName) -> bool {
     set.name == *name || set.name == successor_name(name, set.starts)
 }
 

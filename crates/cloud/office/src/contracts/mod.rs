@@ -6,8 +6,9 @@ pub mod issuer;
 pub(crate) mod late_units;
 #[cfg(test)]
 mod properties;
-pub(crate) mod renewals;
+pub mod renewals;
 pub mod sets_file;
+pub(crate) mod shortfalls;
 pub mod undo;
 mod wording;
 pub mod written_sets;

@@ -1,176 +1,288 @@
-//! Renews all sets of an installation at once, and finds what a renewal leaves behind. This module
-//! does no I/O.
+//! Renews all contracts of an installation at once. This module does no I/O.
+//!
+//! Sets don't say whether they are trials, or replace each other. So wherever that matters, the order must say it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
-use leasehold_types::entitlement::calendar::{RENEWAL_OVERLAP_DAYS_MAX, UnitCalendar};
-use leasehold_types::entitlement::{Date, LicenseSet, SetKind};
+use leasehold_types::entitlement::calendar::RENEWAL_OVERLAP_DAYS_MAX;
+use leasehold_types::entitlement::{Date, LicenseSet};
 use leasehold_types::names::SetName;
+use serde::{Deserialize, Serialize};
 
-/// Moves the last day of each set that has no successor, and the maintenance of all sets. No date
-/// moves back. A set that has ended, such as a trial, stays as it is if production ran longer.
-pub(super) fn renew_all(
-    sets: &mut [LicenseSet],
-    contract_end: Option<Date>,
-    maintenance_until: Option<Date>,
-    today: Date,
-) {
-    let bought = sets.iter().filter(|set| set.kind == SetKind::Production);
-    let open_from = bought.map(|set| set.contract_end).max().map_or(today, |end| end.min(today));
-    let ends = UnitCalendar::new(sets).contract_ends(today);
-    let ending = ends.values().flatten().collect::<BTreeSet<_>>();
-    let extended: BTreeSet<SetName> = sets
-        .iter()
-        .filter(|set| ending.contains(&set.name) && !is_renewed(set, sets))
-        .map(|set| set.name.clone())
-        .collect();
-    for set in sets.iter_mut().filter(|set| set.contract_end >= open_from) {
-        if let Some(day) = contract_end.filter(|_| extended.contains(&set.name)) {
-            set.contract_end = set.contract_end.max(day);
-        }
-        if let Some(day) = maintenance_until {
-            set.maintenance_until = set.maintenance_until.max(day);
+use super::issuer::matches_order_name;
+use crate::rejection::RejectionKind::{Conflict, Invalid};
+use crate::rejection::{Rejection, TermConflict};
+use crate::text::join;
+
+/// A date that is `None` stays as it is, and no date moves back.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "an object with the new dates")]
+pub struct RenewalOfAll {
+    pub contract_end: Option<Date>,
+    pub maintenance_until: Option<Date>,
+    /// The contracts that are renewed although there is a [`Doubt`].
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub also: BTreeSet<SetName>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub except: BTreeSet<SetName>,
+}
+
+/// A set and its successors.
+pub struct Contract<'a> {
+    pub name: SetName,
+    /// The earliest comes first.
+    terms: Vec<&'a LicenseSet>,
+}
+
+/// Why a contract may not be meant by a renewal of all.
+pub enum Doubt {
+    Ended(Date),
+    /// A term ends on this day, and the next one starts later than the day after.
+    Gap(Date),
+    /// This set of another contract has one of its features, and begins when it ends, or later.
+    FollowedBy(SetName),
+}
+
+impl fmt::Display for Doubt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Ended(day) => write!(f, "ended on {day}"),
+            Self::Gap(day) => write!(f, "has a gap after {day}"),
+            Self::FollowedBy(set) => write!(f, "is followed by {set}"),
         }
     }
 }
 
-/// Returns one line for each set, and each maintenance, that ends before what the order renews.
-pub(crate) fn left_behind(before: &[LicenseSet], after: &[LicenseSet], today: Date) -> Vec<String> {
-    let [old, new] = [before, after].map(UnitCalendar::new);
-    let changed = || after.iter().filter(|set| !before.contains(set));
-    let old_ends: BTreeSet<SetName> = old.contract_ends(today).into_values().flatten().collect();
-    let was_ending: Vec<_> = before.iter().filter(|set| old_ends.contains(&set.name)).collect();
-    let renewed: Vec<_> =
-        changed().filter(|set| was_ending.iter().any(|ending| continues(ending, set))).collect();
-    let renewed_until = renewed.iter().map(|set| set.contract_end).max();
-    let has_longer_maintenance = |set: &&LicenseSet| {
-        before
+impl RenewalOfAll {
+    pub(super) fn apply(
+        &self,
+        sets: &[LicenseSet],
+        today: Date,
+    ) -> Result<Vec<LicenseSet>, Rejection> {
+        if sets.is_empty() {
+            return Err(Conflict.of("renew_all", "there is no set to renew"));
+        }
+        let contracts = Contract::all(sets);
+        let [also, except] = [&self.also, &self.except].map(|names| resolve(&contracts, names));
+        let (also, except) = (also?, except?);
+        if let Some(name) = also.intersection(&except).next() {
+            let message = format!("{name} can't be both renewed and excepted");
+            return Err(Invalid.of("renew_all", message));
+        }
+        let chosen = || contracts.iter().filter(|contract| !except.contains(&contract.name));
+        let undecided =
+            Vec::from_iter(chosen().filter(|it| !also.contains(&it.name)).filter_map(|contract| {
+                Some((&contract.name, contract.doubt(sets, today, self.contract_end?)?))
+            }));
+        if let Some((first, _)) = undecided.first() {
+            let doubts = join(undecided.iter().map(|(name, doubt)| format!("{name} {doubt}")));
+            return Err(Conflict
+                .of("renew_all", format!("say whether to renew these contracts, too: {doubts}"))
+                .in_term(TermConflict::Undecided(SetName::clone(first)))
+                .hint("add --also SET to extend one, or --except SET to leave it"));
+        }
+        let mut renewed = BTreeMap::new();
+        for contract in chosen() {
+            for (term, new_end) in contract.new_ends(today, self.contract_end) {
+                let mut term = LicenseSet { contract_end: new_end, ..term.clone() };
+                if let Some(day) = self.maintenance_until.filter(|_| new_end >= today) {
+                    term.maintenance_until = term.maintenance_until.max(day);
+                }
+                renewed.insert(term.name.clone(), term);
+            }
+        }
+        Ok(sets
             .iter()
-            .any(|old| old.name == set.name && old.maintenance_until < set.maintenance_until)
-    };
-    let maintained = changed().filter(has_longer_maintenance).map(|set| set.maintenance_until);
-    let maintained_until = maintained.max().max(renewed_until);
+            .map(|set| renewed.remove(&set.name).unwrap_or_else(|| set.clone()))
+            .collect())
+    }
+}
 
-    // A set that ended well before those that are renewed, such as a trial, is not expected back.
-    let renewed_ends = was_ending
-        .iter()
-        .filter(|ending| renewed.iter().any(|set| continues(ending, set)))
-        .map(|ending| ending.contract_end);
-    let first_day = renewed_ends.fold(today, Date::min);
-    let is_recent = |day: Date| day.days_until(first_day) <= RENEWAL_OVERLAP_DAYS_MAX;
-    let mut lines = Vec::new();
-    for (last_day, names) in new.contract_ends(today) {
-        let Some(until) = renewed_until.filter(|until| last_day < *until) else { break };
-        let verb = if last_day < today { "ended" } else { "ends" };
-        let is_left = |name: &&SetName| {
-            let mut named = after.iter().filter(|set| set.name == **name);
-            is_recent(last_day) && named.any(|set| before.contains(set) && !is_renewed(set, after))
+/// The contracts with these names, or with terms of these names.
+fn resolve<'a>(
+    contracts: &'a [Contract<'_>],
+    names: &BTreeSet<SetName>,
+) -> Result<BTreeSet<&'a SetName>, Rejection> {
+    let find = |name: &SetName| {
+        let is_named = |contract: &&Contract<'_>| {
+            contract.name == *name || contract.terms.iter().any(|term| term.name == *name)
         };
-        lines.extend(names.iter().filter(is_left).map(|name| {
-            format!("set {name} stays behind: it {verb} on {last_day}, and the renewal on {until}")
-        }));
-    }
-    for (last_day, names) in new.maintenance_ends() {
-        let open = after.iter().filter(|set| set.contract_end >= today);
-        let left =
-            open.filter(|set| names.contains(&set.name) && Some(last_day) < maintained_until);
-        lines.extend(left.map(|set| {
-            format!(
-                "maintenance of {} stays behind: engines built after {last_day} get no licenses \
-                 from that set",
-                set.name
-            )
-        }));
-    }
-    lines
-}
-
-/// Whether `next` extends `ending`, or follows it under any name.
-fn continues(ending: &LicenseSet, next: &LicenseSet) -> bool {
-    let follows = || {
-        next.starts.days_until(ending.contract_end) < RENEWAL_OVERLAP_DAYS_MAX
-            && ending.feature_keys().any(|key| next.feature_keys().any(|other| other == key))
+        contracts.iter().find(is_named).map(|contract| &contract.name).ok_or_else(|| {
+            let names = join(contracts.iter().map(|contract| &contract.name));
+            Conflict.of("renew_all", format!("there is no set {name}: there are [{names}]"))
+        })
     };
-    ending.contract_end < next.contract_end
-        && (ending.contract_name() == next.contract_name() || follows())
+    names.iter().map(find).collect()
 }
 
-/// Whether the set's contract has a later term, even after a gap.
-fn is_renewed(set: &LicenseSet, sets: &[LicenseSet]) -> bool {
-    sets.iter()
-        .any(|later| later.starts > set.starts && later.contract_name() == set.contract_name())
+impl<'a> Contract<'a> {
+    pub fn all(sets: &'a [LicenseSet]) -> Vec<Self> {
+        let mut contracts = BTreeMap::<SetName, Vec<_>>::new();
+        for set in sets {
+            // A successor has only the start of a long name.
+            let is_first_term = |first: &&LicenseSet| {
+                first.name != set.name && matches_order_name(set, &first.name)
+            };
+            let name = match Vec::from_iter(sets.iter().filter(is_first_term))[..] {
+                [first] => first.name.clone(),
+                _ => set.contract_name(),
+            };
+            contracts.entry(name).or_default().push(set);
+        }
+        contracts.values_mut().for_each(|terms| terms.sort_by_key(|term| term.starts));
+        contracts.into_iter().map(|(name, terms)| Self { name, terms }).collect()
+    }
+
+    /// What stands against a renewal until `day`, among all `sets` of the installation.
+    pub fn doubt(&self, sets: &[LicenseSet], today: Date, day: Date) -> Option<Doubt> {
+        let last = *self.terms.last()?;
+        let (first, _) =
+            self.new_ends(today, Some(day)).find(|(it, end)| *end > it.contract_end)?;
+        if last.contract_end < today {
+            return Some(Doubt::Ended(last.contract_end));
+        }
+        if first.name != last.name {
+            return Some(Doubt::Gap(first.contract_end));
+        }
+        let features = BTreeSet::from_iter(last.feature_keys());
+        let follows = |other: &&LicenseSet| {
+            other.contract_end > last.contract_end
+                && other.starts.days_until(last.contract_end) < RENEWAL_OVERLAP_DAYS_MAX
+                && other.feature_keys().any(|key| features.contains(&key))
+        };
+        sets.iter().find(follows).map(|other| Doubt::FollowedBy(other.name.clone()))
+    }
+
+    /// Each term with its last day after a renewal until `day`. No term reaches into the next one.
+    fn new_ends(
+        &self,
+        today: Date,
+        day: Option<Date>,
+    ) -> impl Iterator<Item = (&'a LicenseSet, Date)> {
+        self.terms.iter().enumerate().map(move |(index, term)| {
+            let room = self.terms.get(index + 1).and_then(|next| next.starts.add_days(-1));
+            let end = day.map(|day| room.map_or(day, |room| room.min(day)));
+            let end = end.filter(|end| *end >= today && *end > term.contract_end);
+            (*term, end.unwrap_or(term.contract_end))
+        })
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use sha2::{Digest as _, Sha256};
+
     use super::*;
     use crate::contracts::effects::tests::license_set;
     use crate::contracts::issuer::{OrderChange, apply_order};
 
-    const THIS_YEAR: (&str, &str) = ("2026-01-01", "2026-12-31");
-    const NEXT_YEAR: (&str, &str) = ("2027-01-01", "2027-12-31");
+    fn day(offset: i64) -> Date {
+        Date::new(2027, 1, 1).unwrap().add_days(offset).unwrap()
+    }
 
-    fn sold_sets() -> Vec<LicenseSet> {
-        vec![
-            license_set("main", THIS_YEAR, &[("asr", 90)]),
-            LicenseSet { kind: SetKind::Backup, ..license_set("spare", THIS_YEAR, &[("asr", 90)]) },
-            license_set("trial", ("2026-10-01", "2026-10-15"), &[("tts", 5)]),
-            license_set("long", ("2026-01-01", "2030-12-31"), &[("cpa", 5)]),
-        ]
+    fn term(name: &str, [first, last]: [i64; 2], features: &[(&str, u64)]) -> LicenseSet {
+        license_set(name, (&day(first).to_string(), &day(last).to_string()), features)
+    }
+
+    fn renewal(until: i64, also: &[&str], except: &[&str]) -> [OrderChange; 1] {
+        let [also, except] =
+            [also, except].map(|names| names.iter().map(|name| name.parse().unwrap()).collect());
+        let until = Some(day(until));
+        [OrderChange::RenewAll(RenewalOfAll {
+            contract_end: until,
+            maintenance_until: until,
+            also,
+            except,
+        })]
     }
 
     #[test]
-    fn one_order_renews_all_sets_except_trials_that_are_over_and_terms_with_a_successor() {
-        let mut before = sold_sets();
-        before.push(license_set("old", THIS_YEAR, &[("amd", 5)]));
-        before.push(license_set("new", ("2027-01-01", "2027-06-30"), &[("amd", 5)]));
-        let (today, day) = ("2026-12-01".parse().unwrap(), NEXT_YEAR.1.parse().ok());
-        let order = [OrderChange::RenewAll { contract_end: day, maintenance_until: day }];
-        let after = apply_order(&before, &order, today).unwrap();
-        let dates = after
-            .iter()
-            .map(|set| format!("{} {} {}", set.name, set.contract_end, set.maintenance_until));
-        let expected = [
-            "main 2027-12-31 2027-12-31",
-            "spare 2027-12-31 2027-12-31",
-            "trial 2026-10-15 2026-10-15",
-            "long 2030-12-31 2030-12-31",
-            "old 2026-12-31 2027-12-31",
-            "new 2027-12-31 2027-12-31",
+    fn a_renewal_is_refused_with_the_cause() {
+        let sets = [
+            term("main", [-370, -5], &[("asr", 90)]),
+            term("extra", [-100, 30], &[("tts", 5)]),
+            term("voices", [31, 400], &[("tts", 50)]),
         ];
-        assert_eq!(dates.collect::<Vec<_>>(), expected);
-        assert_eq!(left_behind(&before, &after, today), [""; 0]);
-
-        let late = apply_order(&before[..3], &order, "2027-02-20".parse().unwrap()).unwrap();
-        assert_eq!(late, after[..3]);
+        for (order, expected) in [
+            (renewal(365, &[], &[]), "extra is followed by voices, main ended on 2026-12-27"),
+            (renewal(365, &["mian"], &[]), "there is no set mian"),
+            (renewal(365, &["main"], &["main"]), "both"),
+            (renewal(365, &[], &["main", "extra"]), "changes nothing"),
+            (renewal(-1, &["main"], &["extra"]), "changes nothing"),
+        ] {
+            let error = apply_order(&sets, &order, day(0)).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
     }
 
+    /// Each contract has a feature of its own, by which the checker counts its units. All share `asr`.
     #[test]
-    fn a_renewal_names_the_sets_and_the_maintenance_that_stay_behind() {
-        let day = NEXT_YEAR.1.parse().ok();
-        let main = || "main".parse().unwrap();
-        let renew = |contract_end, maintenance_until| OrderChange::Renew {
-            set: main(),
-            contract_end,
-            maintenance_until,
-        };
-        let put = |name, term| OrderChange::Put(license_set(name, term, &[("asr", 90)]));
-        let spare = "set spare stays behind: it ends on 2026-12-31, and the renewal on 2027-12-31";
-        let maintenance = "maintenance of main stays behind: engines built after 2026-12-31 get no \
-                           licenses from that set";
-        let more = OrderChange::Units { set: main(), feature: "asr".parse().unwrap(), delta: 1 };
-        for (change, expected) in [
-            (renew(day, day), vec![spare]),
-            (renew(day, None), vec![spare, maintenance]),
-            (put("main", NEXT_YEAR), vec![spare]),
-            (put("main", ("2027-01-05", NEXT_YEAR.1)), vec![spare]),
-            (put("next", NEXT_YEAR), vec![spare]),
-            (put("addition", ("2026-06-01", NEXT_YEAR.1)), vec![]),
-            (more, vec![]),
-        ] {
-            let (before, today) = (sold_sets(), "2026-12-01".parse().unwrap());
-            let after = apply_order(&before, std::slice::from_ref(&change), today).unwrap();
-            assert_eq!(left_behind(&before, &after, today), expected, "{change:?}");
+    fn chosen_contracts_last_until_the_new_day_and_the_others_stay() {
+        let long = "x".repeat(leasehold_types::limits::NAME_BYTES_MAX);
+        let contracts = [("main", "a"), ("extra", "b"), ("trial", "c"), (long.as_str(), "d")];
+        let (mut accepted, mut refused) = (0, 0);
+        for seed in 0..1_000_u32 {
+            let dice = Sha256::digest(seed.to_be_bytes());
+            let roll = |index: usize, sides: u8| i64::from(dice[index] % sides);
+            let (mut before, mut also, mut except) = (Vec::new(), Vec::new(), Vec::new());
+            for (index, (name, own)) in contracts.into_iter().enumerate() {
+                let mut first = roll(index, 8) * 10 - 50;
+                for number in 0..roll(4 + index, 3) {
+                    let last = first + [9, 29, 69][usize::from(dice[8 + index] % 3)];
+                    let set = term(name, [first, last], &[("asr", 1), (own, 1 << number)]);
+                    before = apply_order(&before, &[OrderChange::Put(set)], day(-50)).unwrap();
+                    first = last + 1 + roll(12 + index, 2) * 15;
+                }
+                match roll(16 + index, 4) * roll(4 + index, 3).min(1) {
+                    1 => also.push(name),
+                    2 => except.push(name),
+                    _ => {}
+                }
+            }
+            let until = roll(20, 200);
+            let Ok(after) = apply_order(&before, &renewal(until, &also, &except), day(0)) else {
+                refused += 1;
+                continue;
+            };
+            accepted += 1;
+            for (name, own) in contracts {
+                let running = |sets: &[LicenseSet], offset| {
+                    let sets = sets.iter().filter(|set| set.is_in_force(day(offset)));
+                    let lines = sets.filter(|set| set.features[1].feature.as_str() == own);
+                    Vec::from_iter(lines.map(|set| (set.features[1].units, set.maintenance_until)))
+                };
+                let mut newest = None;
+                for offset in -50..220 {
+                    let [old, new] = [&before, &after].map(|sets| running(sets, offset));
+                    newest = old.first().copied().or(newest);
+                    let is_chosen = !except.contains(&name);
+                    let expected =
+                        if is_chosen && offset <= until { newest } else { old.first().copied() };
+                    let expected = expected.map(|(units, maintained)| {
+                        (units, if is_chosen { maintained.max(day(until)) } else { maintained })
+                    });
+                    assert!(
+                        offset < 0 || new == Vec::from_iter(expected),
+                        "seed {seed}, {name}, day {offset}"
+                    );
+                    let is_revived = offset == 0 && old.is_empty() && !new.is_empty();
+                    assert!(!is_revived || also.contains(&name), "seed {seed}, {name}");
+                }
+            }
+            // Unless the order says so, no set grows into one that was sold to follow it.
+            for (old, new) in before
+                .iter()
+                .filter_map(|old| Some((old, after.iter().find(|new| new.name == old.name)?)))
+            {
+                let meets = |next: &LicenseSet| {
+                    old.contract_end < next.starts && next.starts <= new.contract_end
+                };
+                let is_named =
+                    also.iter().any(|name| matches_order_name(old, &name.parse().unwrap()));
+                assert!(is_named || !before.iter().any(meets), "seed {seed}, {}", old.name);
+            }
         }
+        assert!(accepted > 200 && refused > 200, "{accepted} accepted, {refused} refused");
     }
 }

@@ -77,7 +77,7 @@ pub(crate) fn undo_order(
 }
 
 /// The orders that an undo has taken back, unless that was undone in turn.
-pub(crate) fn undone_references(orders: &[Order]) -> BTreeSet<&str> {
+pub fn undone_references(orders: &[Order]) -> BTreeSet<&str> {
     let mut undone = BTreeSet::new();
     for order in orders.iter().rev() {
         if !undone.contains(order.reference.as_str()) {
@@ -141,10 +141,10 @@ impl<'a> OrderEffect<'a> {
             OrderChange::Remove(set)
             | OrderChange::Units { set, .. }
             | OrderChange::Renew { set, .. } => Some(contract_of(set)),
-            OrderChange::Undo(_) | OrderChange::End | OrderChange::RenewAll { .. } => None,
+            OrderChange::Undo(_) | OrderChange::End | OrderChange::RenewAll(_) => None,
         });
         let mut contracts: BTreeSet<SetName> = named.collect();
-        if original.changes.iter().any(|change| matches!(change, OrderChange::RenewAll { .. })) {
+        if original.changes.iter().any(|change| matches!(change, OrderChange::RenewAll(_))) {
             contracts.extend(sets_before.iter().map(LicenseSet::contract_name));
         }
         if let Some(after) = terms_after(orders, index, current)?.filter(|_| before.is_some()) {
@@ -181,9 +181,7 @@ impl<'a> OrderEffect<'a> {
         let keeps_units = |change| {
             matches!(
                 change,
-                &OrderChange::Units { .. }
-                    | &OrderChange::Renew { .. }
-                    | &OrderChange::RenewAll { .. }
+                &OrderChange::Units { .. } | &OrderChange::Renew { .. } | &OrderChange::RenewAll(_)
             )
         };
         self.original.changes.iter().all(keeps_units)

@@ -3,6 +3,7 @@
 use leasehold_types::entitlement::{Date, LicenseSet, SetKind, UNLIMITED_AUTONOMY_S};
 
 use crate::contracts::issuer::OrderChange;
+use crate::contracts::renewals::RenewalOfAll;
 use crate::store::sales::Order;
 use crate::text::join;
 
@@ -33,8 +34,12 @@ fn describe_change(change: &OrderChange, before: &[LicenseSet]) -> String {
         OrderChange::Renew { set, contract_end, maintenance_until } => {
             format!("{set}: {}", dates(contract_end, maintenance_until))
         }
-        OrderChange::RenewAll { contract_end, maintenance_until } => {
-            format!("all sets: {}", dates(contract_end, maintenance_until))
+        OrderChange::RenewAll(RenewalOfAll { contract_end, maintenance_until, also, except }) => {
+            let named = [("also", also), ("except", except)].into_iter();
+            let named = named.filter(|(_, names)| !names.is_empty());
+            let named =
+                String::from_iter(named.map(|(word, names)| format!(", {word} {}", join(names))));
+            format!("all sets{named}: {}", dates(contract_end, maintenance_until))
         }
     }
 }

@@ -60,7 +60,7 @@ pub(super) async fn add_newer_entitlement(
         if report.reads.entitlement < entitlement.required_parser() {
             return flags::raise(transaction, cluster, NeedsUpgrade).await;
         }
-        if clusters::get(transaction, cluster.id).await?.last_via != clusters::VIA_FILE {
+        if !clusters::get(transaction, cluster.id).await?.uses_files() {
             deliveries::record(transaction, installation.id, installation.serial).await?;
         }
     }

@@ -107,7 +107,7 @@ impl ReportHandler {
         let (outcome, signed_reply) = match stored_reply {
             // A node that has lost its quorum can't commit a number. Its report only adds usage.
             _ if report.seq == Report::UNNUMBERED && report.code.is_none() => {
-                clusters::continue_series(&mut transaction, report).await?;
+                clusters::continue_series(&mut transaction, report, via).await?;
                 usage::merge(&mut transaction, report).await?;
                 let reply = self.new_reply(&verified, ReportVerdict::Accepted);
                 (reply.verdict.as_str(), vault.sign_reply(&reply))
@@ -188,7 +188,7 @@ impl ReportHandler {
         }
         let cluster = clusters::get(transaction, report.cluster).await?;
         let (verdict, has_gap) = self
-            .check_and_extend_series(transaction, report, &cluster, stored_cluster.is_some())
+            .check_and_extend_series(transaction, report, &cluster, stored_cluster.is_some(), via)
             .await?;
         usage::merge(transaction, report).await?;
         let mut reply = self.new_reply(verified, verdict);
@@ -238,6 +238,7 @@ impl ReportHandler {
         report: &Report,
         cluster: &ClusterRecord,
         was_enrolled: bool,
+        via: &str,
     ) -> anyhow::Result<(ReportVerdict, bool)> {
         let stored_series = clusters::find_series(transaction, cluster.id, report.series).await?;
         let last_seq = stored_series.as_ref().map_or(0, |stored| stored.last_seq);
@@ -249,7 +250,7 @@ impl ReportHandler {
         let is_fork = stored_series
             .is_some_and(|stored| stored.is_closed || (report.seq <= last_seq && !is_late_arrival));
         let has_gap = report.seq.saturating_sub(report.replaces) > last_seq.saturating_add(1);
-        clusters::continue_series(transaction, report).await?;
+        clusters::continue_series(transaction, report, via).await?;
         for earlier in &report.earlier {
             clusters::close_series(transaction, cluster.id, earlier.series).await?;
         }
@@ -263,8 +264,8 @@ impl ReportHandler {
             report.usage_by_series().any(|(series, _)| series == cluster.series);
         if was_enrolled && !mentions_previous_series {
             let previous = clusters::find_series(transaction, cluster.id, cluster.series).await?;
-            if previous
-                .is_some_and(|previous| now_s() - previous.last_at < CLONE_DETECTION_WINDOW_S)
+            let arrived_at = previous.map(|previous| previous.last_at.max(cluster.last_contact_at));
+            if arrived_at.is_some_and(|arrived_at| now_s() - arrived_at < CLONE_DETECTION_WINDOW_S)
             {
                 flags::raise(transaction, cluster, ClusterFlag::Clone).await?;
             }

@@ -8,15 +8,16 @@ use super::DueNotice;
 use crate::calendar::{DAY_S, now_s, today};
 use crate::event::{AsText, Notice};
 use crate::store::Connection;
-use crate::store::clusters::{self, ClusterRecord, VIA_FILE};
+use crate::store::clusters::{self, ClusterRecord};
 use crate::store::jobs::{self, Downtime};
 use crate::store::sales::{self, Installation};
 
 /// A cluster is silent if it has not reported for seven days, as promised to customers.
 pub const SILENT_AFTER_S: i64 = 7 * DAY_S;
 const SECOND_NOTICE_AFTER_S: i64 = 30 * DAY_S;
-/// The last notice is due this many days before the licenses may stop.
-const LAST_NOTICE_DAYS: i64 = 10;
+/// The last notice is due this many days before the licenses may stop. Weeks between two report files are normal, so
+/// a cluster that uses files is silent only from then on.
+pub const LAST_NOTICE_DAYS: i64 = 10;
 
 /// The time since a cluster's last contact.
 pub struct Silence {
@@ -50,8 +51,7 @@ impl Silence {
         if left_days <= LAST_NOTICE_DAYS {
             return Some((Notice::LicensesStop { cluster, left_days, retired }, "last".to_owned()));
         }
-        // Weeks between two files are normal.
-        if retired || self.cluster.last_via == VIA_FILE {
+        if retired || self.cluster.uses_files() {
             return None;
         }
         let mut stages_s = [SECOND_NOTICE_AFTER_S, SILENT_AFTER_S].into_iter();
@@ -75,7 +75,10 @@ pub async fn silent_clusters(
     after_s: i64,
 ) -> anyhow::Result<Vec<Silence>> {
     let mut silences = find(connection, after_s).await?;
-    silences.retain(|silence| !silence.cluster.is_retired && silence.unexcused_s >= after_s);
+    silences.retain(|Silence { cluster, left_days, unexcused_s, .. }| {
+        let is_late = !cluster.uses_files() || *left_days <= LAST_NOTICE_DAYS;
+        is_late && !cluster.is_retired && *unexcused_s >= after_s
+    });
     Ok(silences)
 }
 
@@ -102,7 +105,7 @@ pub(super) async fn find(
 /// server was running.
 fn server_downtime_s(cluster: &ClusterRecord, downtimes: &[Downtime]) -> i64 {
     // Reports that are delivered as files need no running server.
-    if cluster.last_via == VIA_FILE {
+    if cluster.uses_files() {
         return 0;
     }
     let seconds_after_contact = |downtime: &Downtime| {

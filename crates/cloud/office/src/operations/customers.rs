@@ -19,8 +19,8 @@ use crate::store::codes::{self, CodeKind};
 use crate::store::sales::{
     self, Customer, CustomerFilter, CustomerKey, Installation, InstallationFilter,
 };
-use crate::store::{Connection, events, owners};
-use crate::text::{check_contact, check_name, quoted};
+use crate::store::{Connection, events, names, owners};
+use crate::text::{check_contact, name_key, parse_name, quoted, search_key};
 
 /// A new activation code. The database has only its digest, so it can't be shown again.
 pub struct IssuedCode {
@@ -44,17 +44,19 @@ pub struct CustomerChange {
 const CHOICES_MAX: usize = 20;
 
 impl Office {
-    /// Adds a customer, or changes the contact of a known one. Returns the customer's number.
-    pub async fn save_customer(&self, name: &str, contact: &str) -> anyhow::Result<i64> {
-        check_customer(Some(name), Some(contact), None)?;
+    /// Adds a customer, or changes the contact of a known one. Returns its number and its stored name.
+    pub async fn save_customer(&self, name: &str, contact: &str) -> anyhow::Result<(i64, String)> {
+        let new_name = customer_name(name)?;
+        check_contact(contact).rejecting("contact")?;
         let mut transaction = self.write().await?;
-        let known = sales::customer(&mut transaction, CustomerKey::Name(name)).await;
-        if let Some(same) = known.ok().filter(|known| known.contact == contact) {
-            return Ok(same.id);
-        }
-        let id = sales::upsert_customer(&mut transaction, name, contact).await?;
+        let name = match sales::find_customer(&mut transaction, CustomerKey::Name(name)).await? {
+            Some(same) if same.contact == contact => return Ok((same.id, same.name)),
+            Some(known) => known.name,
+            None => new_name,
+        };
+        let id = sales::upsert_customer(&mut transaction, &name, contact).await?;
         transaction.commit().await?;
-        Ok(id)
+        Ok((id, name))
     }
 
     /// Fails if the name or the external id is in use.
@@ -64,12 +66,15 @@ impl Office {
         contact: &str,
         external_id: Option<&str>,
     ) -> anyhow::Result<Customer> {
-        check_customer(Some(name), Some(contact), external_id)?;
+        let name = &customer_name(name)?;
+        check_contact(contact).rejecting("contact")?;
+        let external_id = external_id.map(parse_external_id).transpose()?;
         let mut transaction = self.write().await?;
         if self.first_result(&mut transaction).await?.is_some() {
             return sales::customer(&mut transaction, CustomerKey::Name(name)).await;
         }
-        sales::check_customer_name_is_free(&mut transaction, name).await?;
+        names::check_customer_is_new(&mut transaction, name, None).await?;
+        let external_id = external_id.as_deref();
         let customer =
             sales::upsert_linked_customer(&mut transaction, name, contact, external_id).await?;
         self.commit(transaction).await?;
@@ -82,8 +87,11 @@ impl Office {
         id: i64,
         change: CustomerChange,
     ) -> anyhow::Result<Customer> {
-        let external_id = change.external_id.as_ref().map(Option::as_deref);
-        check_customer(change.name.as_deref(), change.contact.as_deref(), external_id.flatten())?;
+        let new_name = change.name.as_deref().map(customer_name).transpose()?;
+        change.contact.as_deref().map_or(Ok(()), check_contact).rejecting("contact")?;
+        let external_id =
+            change.external_id.map(|id| id.as_deref().map(parse_external_id).transpose());
+        let external_id = external_id.transpose()?;
         let mut transaction = self.write().await?;
         let old = sales::customer(&mut transaction, CustomerKey::Id(id)).await?;
         if self.first_result(&mut transaction).await?.is_some() {
@@ -93,9 +101,10 @@ impl Office {
             &old.fingerprint()?,
             "the customer has changed since you opened the form",
         )?;
-        let name = change.name.as_deref().unwrap_or(&old.name);
+        let new_name = new_name.filter(|_| change.name.as_ref() != Some(&old.name));
+        let name = new_name.as_deref().unwrap_or(&old.name);
         let contact = change.contact.as_deref().unwrap_or(&old.contact);
-        let external_id = external_id.unwrap_or(old.external_id.as_deref());
+        let external_id = external_id.as_ref().unwrap_or(&old.external_id).as_deref();
         if name != old.name {
             sales::rename_customer(&mut transaction, &old, name).await?;
         }
@@ -108,14 +117,16 @@ impl Office {
     }
 
     pub async fn rename_customer(&self, from: &str, to: &str) -> anyhow::Result<()> {
-        check_name("the new name", to).rejecting("name")?;
+        let to = &parse_name("the new name", to).rejecting("name")?;
         let mut transaction = self.write().await?;
         let renaming = Activity::CustomerRenamed { from: from.into(), to: to.into() };
         let customer = match sales::customer(&mut transaction, CustomerKey::Name(from)).await {
             Err(_) if events::has_happened(&mut transaction, &renaming).await? => return Ok(()),
             found => found?,
         };
-        sales::rename_customer(&mut transaction, &customer, to).await?;
+        if customer.name != *to {
+            sales::rename_customer(&mut transaction, &customer, to).await?;
+        }
         transaction.commit().await
     }
 
@@ -144,9 +155,13 @@ impl Office {
         name: &str,
         legacy: Option<&OrderRequest>,
     ) -> anyhow::Result<i64> {
-        let reference = legacy.map(|order| order.reference.as_str());
+        let reference = legacy.map(|order| name_key(&order.reference));
+        let owner =
+            sales::customer(&mut *self.store.read().await?, CustomerKey::Name(customer)).await?;
         let is_same = |known: &Installation| {
-            known.customer == customer && known.name == name && known.legacy.as_deref() == reference
+            known.customer_id == owner.id
+                && name_key(&known.name) == name_key(name)
+                && known.legacy.as_deref().map(name_key) == reference
         };
         if let Some(same) = self.installations().await?.into_iter().find(is_same) {
             return Ok(same.id);
@@ -161,18 +176,22 @@ impl Office {
         name: &str,
         legacy: Option<&OrderRequest>,
     ) -> anyhow::Result<Installation> {
-        check_name("the installation's name", name).rejecting("name")?;
-        let reference = legacy.map(OrderRequest::checked_reference).transpose()?;
+        let name = &installation_name(name)?;
         let mut transaction = self.write().await?;
         if let Some(first) = self.first_result(&mut transaction).await? {
             let id = first.installation.context("the event names no installation")?;
             return sales::installation(&mut transaction, id).await;
         }
+        let legacy = match legacy {
+            Some(order) => Some(order.in_stored_spelling(&mut transaction).await?),
+            None => None,
+        };
+        let reference = legacy.as_ref().map(|order| order.reference.as_str());
         let customer = sales::customer(&mut transaction, customer).await?;
         let id =
             sales::add_installation(&mut transaction, &customer.name, name, reference, today()?)
                 .await?;
-        if let Some(order) = legacy {
+        if let Some(order) = &legacy {
             store_order(&mut transaction, id, order).await?;
         }
         let installation = sales::installation(&mut transaction, id).await?;
@@ -187,8 +206,7 @@ impl Office {
         customer: Option<CustomerKey<'_>>,
         name: Option<&str>,
     ) -> anyhow::Result<Installation> {
-        name.map_or(Ok(()), |name| check_name("the installation's name", name))
-            .rejecting("name")?;
+        let name = name.map(installation_name).transpose()?;
         let mut transaction = self.write().await?;
         let old = sales::installation(&mut transaction, id).await?;
         if self.first_result(&mut transaction).await?.is_some() {
@@ -199,7 +217,7 @@ impl Office {
         let customer =
             sales::customer(&mut transaction, customer.unwrap_or(CustomerKey::Id(old.customer_id)))
                 .await?;
-        let name = name.unwrap_or(&old.name);
+        let name = name.as_deref().unwrap_or(&old.name);
         if customer.id != old.customer_id || name != old.name {
             owners::change(&mut transaction, &old, &customer, name).await?;
         }
@@ -218,15 +236,16 @@ impl Office {
         Ok(describe_new_features(&sales::features(&mut *self.store.read().await?).await?, &sets))
     }
 
-    /// Warns of another customer whose name differs only in case, spaces or punctuation.
+    /// Warns of another customer whose name differs only in accents, spaces or punctuation.
     pub async fn duplicate_warning(&self, name: &str) -> anyhow::Result<Option<String>> {
-        fn letters(name: &str) -> impl Iterator<Item = char> {
-            name.chars().filter(|letter| letter.is_alphanumeric()).flat_map(char::to_lowercase)
-        }
-        let names = sales::customer_names(&mut *self.store.read().await?).await?;
+        let letters =
+            |name: &str| search_key(name).replace(|sign: char| !sign.is_alphanumeric(), "");
+        let (mut snapshot, own_letters) = (self.store.read().await?, letters(name));
+        let own =
+            sales::find_customer(&mut snapshot, CustomerKey::Name(name)).await?.map(|it| it.id);
         let similar =
-            names.lines().find(|other| *other != name && letters(other).eq(letters(name)));
-        Ok(similar.map(|other| {
+            names::customers_where(&mut snapshot, |it| letters(it) == own_letters).await?;
+        Ok(similar.iter().find(|(id, _)| Some(*id) != own).map(|(_, other)| {
             format!(
                 "another customer is called {}: if both are one, move the installations there",
                 quoted(other)
@@ -256,11 +275,11 @@ impl Office {
         if let Ok(number) = search.parse() {
             return Ok(number);
         }
-        let part = search.to_lowercase();
+        let (part, whole) = (search_key(search), name_key(search));
         let mut found = self.installations().await?;
-        found.retain(|installation| installation.customer.to_lowercase().contains(&part));
-        if found.iter().any(|installation| installation.customer == search) {
-            found.retain(|installation| installation.customer == search);
+        found.retain(|installation| search_key(&installation.customer).contains(&part));
+        if found.iter().any(|installation| name_key(&installation.customer) == whole) {
+            found.retain(|installation| name_key(&installation.customer) == whole);
         }
         let search = quoted(search);
         ensure!(
@@ -338,13 +357,15 @@ pub async fn codes_fingerprint(
     fingerprint(&(cluster.map(|id| id.to_string()), count))
 }
 
-/// Checks the values that are given.
-fn check_customer(
-    name: Option<&str>,
-    contact: Option<&str>,
-    external_id: Option<&str>,
-) -> Result<(), Rejection> {
-    name.map_or(Ok(()), |name| check_name("the customer's name", name)).rejecting("name")?;
-    contact.map_or(Ok(()), check_contact).rejecting("contact")?;
-    external_id.map_or(Ok(()), |id| check_name("the external id", id)).rejecting("external_id")
+fn customer_name(typed: &str) -> Result<String, Rejection> {
+    parse_name("the customer's name", typed).rejecting("name")
+}
+
+fn installation_name(typed: &str) -> Result<String, Rejection> {
+    parse_name("the installation's name", typed).rejecting("name")
+}
+
+/// Unlike in a name, its case counts, because it does in some systems.
+fn parse_external_id(typed: &str) -> Result<String, Rejection> {
+    parse_name("the external id", typed).rejecting("external_id")
 }

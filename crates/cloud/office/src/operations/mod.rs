@@ -17,6 +17,7 @@
 
 pub mod clusters;
 pub mod customers;
+pub mod delivery;
 pub mod orders;
 pub mod overview;
 mod paid_twice;

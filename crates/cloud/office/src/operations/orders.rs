@@ -8,11 +8,11 @@ use std::fmt;
 use anyhow::{bail, ensure};
 use ed25519_dalek::SigningKey;
 use leasehold_types::entitlement::{Date, Entitlement, InvalidEntitlement, LicenseSet};
-use leasehold_types::exchange::ActivationCode;
 use leasehold_types::limits::ENTITLEMENT_BYTES_MAX;
-use leasehold_types::names::{ClusterId, FeatureId};
+use leasehold_types::names::FeatureId;
 
 use super::Office;
+use super::delivery::{Delivery, arrange_delivery, delivery_to, next_report};
 use super::paid_twice::order_warnings;
 use super::submission::fingerprint;
 use crate::calendar::today;
@@ -20,17 +20,17 @@ use crate::contracts::effects::{
     describe_new_features, describe_other_changes, maintenance_losses, renewal_losses, unit_changes,
 };
 use crate::contracts::issuer::{self, OrderChange};
-use crate::contracts::renewals::left_behind;
-use crate::contracts::undo::{SoldTerms, undo_order};
+use crate::contracts::shortfalls::shortfalls;
+use crate::contracts::undo::{SoldTerms, undo_order, undone_references};
 use crate::event::{AsText, ClusterFlag, Notice};
 use crate::paging::{ListPage, PageRequest};
 use crate::rejection::RejectionKind::{Conflict, Invalid};
 use crate::rejection::{Rejecting as _, Rejection, TermConflict};
-use crate::store::codes::{self, CodeKind, DEFAULT_VALID_DAYS};
 use crate::store::sales::{self, Installation, NewOrder, Order};
-use crate::store::{Connection, WriteTransaction, clusters, flags, reports};
-use crate::text::{check_name, quoted};
+use crate::store::{Connection, WriteTransaction, clusters, codes, flags, names, reports};
+use crate::text::{check_name, choose_spelling, name_key, parse_name, quoted};
 
+#[derive(Clone)]
 pub struct OrderRequest {
     /// The vendor's own order number, which must be unique.
     pub reference: String,
@@ -85,19 +85,8 @@ pub struct PlacedOrder {
     pub delivery: Delivery,
     /// The order was placed before, and nothing has changed now.
     pub is_repeat: bool,
-    /// The lines of the preview about burst use. A repeated order has none.
+    /// The lines of the preview about burst use, or for a repeated order that it was undone.
     pub warnings: Vec<String>,
-}
-
-/// When the customer gets an order.
-pub enum Delivery {
-    NextReport(ClusterId),
-    /// The cluster has the flag `set back`.
-    Reconciliation(ClusterId),
-    Enrollment,
-    /// A legacy installation never changes. A new cluster gets the order, with this code.
-    /// A repeated order has the code only if the same form has made it, because codes are not stored.
-    Migration(Option<ActivationCode>),
 }
 
 /// The license sets of an installation before and after an order.
@@ -130,6 +119,7 @@ impl Office {
         request: &OrderRequest,
     ) -> anyhow::Result<OrderPreview> {
         let mut snapshot = self.store.read().await?;
+        let request = &request.in_stored_spelling(&mut snapshot).await?;
         let plan = plan(&mut snapshot, installation, request).await?;
         let mut lines = plan.describe(&sales::features(&mut snapshot).await?);
         lines.extend(
@@ -149,8 +139,9 @@ impl Office {
         request: &OrderRequest,
         conditions: OrderConditions<'_>,
     ) -> anyhow::Result<PlacedOrder> {
-        let reference = request.checked_reference()?;
         let mut transaction = self.write().await?;
+        let request = &request.in_stored_spelling(&mut transaction).await?;
+        let reference = &request.reference;
         if conditions.may_repeat
             && let Some(first) = sales::find_order(&mut transaction, reference).await?
             && let Some((delivery, cluster)) = &first.delivery
@@ -159,13 +150,18 @@ impl Office {
             let mut delivery = Delivery::from_parts(delivery, *cluster)?;
             if let Delivery::Migration(code) = &mut delivery {
                 *code = self.first_code(&mut transaction).await?;
+            } else if let Delivery::NextReport(cluster) = delivery {
+                delivery = next_report(&mut transaction, cluster).await?;
             }
-            return Ok(PlacedOrder {
-                serial: first.serial,
-                delivery,
-                is_repeat: true,
-                warnings: Vec::new(),
+            let orders = sales::orders(&mut transaction, installation).await?;
+            let undone = undone_references(&orders).contains(reference.as_str()).then(|| {
+                format!(
+                    "order {} was undone since: to place it again, use a new reference",
+                    quoted(reference)
+                )
             });
+            let warnings = Vec::from_iter(undone);
+            return Ok(PlacedOrder { serial: first.serial, delivery, is_repeat: true, warnings });
         }
         let (plan, serial) = store_order(&mut transaction, installation, request).await?;
         plan.check(conditions)?;
@@ -184,9 +180,22 @@ impl Office {
 }
 
 impl OrderRequest {
-    pub(super) fn checked_reference(&self) -> Result<&str, Rejection> {
-        check_name("the reference", &self.reference).rejecting("reference")?;
-        Ok(&self.reference)
+    /// The same order, with its references as they are stored, or will be.
+    pub(super) async fn in_stored_spelling(
+        &self,
+        connection: &mut Connection,
+    ) -> anyhow::Result<Self> {
+        let new = parse_name("the reference", &self.reference).rejecting("reference")?;
+        let stored = names::references_like(connection, &self.reference).await?;
+        let reference = choose_spelling("reference", &self.reference, stored)?.unwrap_or(new);
+        let mut request = Self { reference, ..self.clone() };
+        if let [OrderChange::Undo(undone)] = &mut request.changes[..] {
+            let stored = names::references_like(connection, undone).await?;
+            if let Some(stored) = choose_spelling("undo", undone, stored)? {
+                *undone = stored;
+            }
+        }
+        Ok(request)
     }
 
     fn check_repeats(&self, installation: i64, first: &Order) -> Result<(), Rejection> {
@@ -214,7 +223,7 @@ impl OrderRequest {
                 .hint("run `license-node customer rename` first")
         })?;
         if let Some(customer) = &self.customer
-            && customer.trim().to_lowercase() != installation.customer.trim().to_lowercase()
+            && name_key(customer) != name_key(&installation.customer)
         {
             let message = format!(
                 "the sets are for {}, but installation {} belongs to {}: check the number, or \
@@ -274,33 +283,11 @@ impl OrderRequest {
             }
             OrderChange::Put(_)
             | OrderChange::Remove(_)
-            | OrderChange::RenewAll { .. }
+            | OrderChange::RenewAll(_)
             | OrderChange::Undo(_)
             | OrderChange::End => None,
         });
         field.unwrap_or("sets")
-    }
-}
-
-impl Delivery {
-    /// The name under which the database and the API have it, and its cluster.
-    pub fn to_parts(&self) -> (&'static str, Option<ClusterId>) {
-        match self {
-            Self::NextReport(cluster) => ("next_report", Some(*cluster)),
-            Self::Reconciliation(cluster) => ("reconciliation", Some(*cluster)),
-            Self::Enrollment => ("enrollment", None),
-            Self::Migration(_) => ("migration", None),
-        }
-    }
-
-    fn from_parts(name: &str, cluster: Option<ClusterId>) -> anyhow::Result<Self> {
-        Ok(match (name, cluster) {
-            ("next_report", Some(cluster)) => Self::NextReport(cluster),
-            ("reconciliation", Some(cluster)) => Self::Reconciliation(cluster),
-            ("enrollment", None) => Self::Enrollment,
-            ("migration", None) => Self::Migration(None),
-            (other, _) => bail!("an order has the unknown delivery {other}"),
-        })
     }
 }
 
@@ -329,10 +316,12 @@ async fn plan(
     id: i64,
     request: &OrderRequest,
 ) -> anyhow::Result<OrderPlan> {
-    let reference = request.checked_reference()?;
-    if sales::find_order(connection, reference).await?.is_some() {
-        let message =
-            format!("there is an order {} already: an order is placed once", quoted(reference));
+    let reference = &request.reference;
+    if let Some(Order { installation, .. }) = sales::find_order(connection, reference).await? {
+        let message = format!(
+            "there is an order {} already, for installation {installation}: an order is placed once",
+            quoted(reference)
+        );
         bail!(Conflict.of("reference", message));
     }
     let installation = sales::installation(connection, id).await?;
@@ -390,7 +379,7 @@ async fn terms_after(
             | OrderChange::Remove(_)
             | OrderChange::Units { .. }
             | OrderChange::Renew { .. }
-            | OrderChange::RenewAll { .. } => {}
+            | OrderChange::RenewAll(_) => {}
         }
     }
     if request.changes.iter().any(|change| matches!(change, OrderChange::Units { .. }))
@@ -427,34 +416,6 @@ async fn check_cluster_reads(
     Ok(())
 }
 
-async fn arrange_delivery(
-    transaction: &mut WriteTransaction,
-    installation: &Installation,
-    code: ActivationCode,
-) -> anyhow::Result<Delivery> {
-    if installation.legacy.is_some() {
-        let kind = CodeKind::Ordinary { valid_days: DEFAULT_VALID_DAYS };
-        codes::add(transaction, installation.id, kind, &code).await?;
-        return Ok(Delivery::Migration(Some(code)));
-    }
-    let clusters = clusters::of_installation(transaction, installation.id).await?;
-    let current = clusters.iter().find(|cluster| !cluster.is_retired);
-    delivery_to(transaction, current.map(|cluster| cluster.id)).await
-}
-
-async fn delivery_to(
-    transaction: &mut WriteTransaction,
-    cluster: Option<ClusterId>,
-) -> anyhow::Result<Delivery> {
-    let Some(cluster) = cluster else { return Ok(Delivery::Enrollment) };
-    let flags = flags::of_cluster(transaction, cluster).await?;
-    Ok(if flags.contains(&ClusterFlag::DatabaseRolledBack) {
-        Delivery::Reconciliation(cluster)
-    } else {
-        Delivery::NextReport(cluster)
-    })
-}
-
 impl OrderPlan {
     fn check(&self, conditions: OrderConditions<'_>) -> anyhow::Result<()> {
         if let Some(seen) = conditions.fingerprint {
@@ -482,8 +443,8 @@ impl OrderPlan {
 
     fn fingerprint(&self) -> anyhow::Result<String> {
         let Self { installation, before, after, contact_days_after, .. } = self;
-        let terms = (installation.id, before, installation.contact_days, after, contact_days_after);
-        fingerprint(&terms)
+        let Installation { id, customer_id, contact_days, .. } = installation;
+        fingerprint(&(id, customer_id, before, contact_days, after, contact_days_after))
     }
 
     fn losses(&self) -> Vec<String> {
@@ -516,7 +477,7 @@ impl OrderPlan {
         if has_only_heading {
             lines.push(Change("nothing changes".to_owned()));
         }
-        lines.extend(left_behind(before, after, *today).into_iter().map(Warning));
+        lines.extend(shortfalls(before, after, *today).into_iter().map(Warning));
         if let Some(legacy) = &installation.legacy {
             lines.push(Warning(format!("the legacy licenses of {legacy} stay as they are: to get this order, the customer must migrate")));
         }

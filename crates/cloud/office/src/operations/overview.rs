@@ -1,22 +1,23 @@
 //! Answers a support call: what an installation has, what its clusters did, and what is wrong.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use leasehold_types::entitlement::{Date, LicenseSet, SetKind};
-use leasehold_types::names::SetName;
+use leasehold_types::names::{ClusterId, SetName};
 
 use super::Office;
 use crate::calendar::{DAY_S, now_s, today};
-use crate::contracts::undo::is_ended;
+use crate::contracts::undo::{is_ended, undone_references};
 use crate::event::{AsText, ClusterFlag, Notice};
 use crate::notices::contracts::FIRST_NOTICE_DAYS;
 use crate::notices::silence::Silence;
+use crate::store::clusters::{self, ClusterRecord};
 use crate::store::codes::{self, CodeRecord};
 use crate::store::events::{self, EventFilter, EventRecord};
-use crate::store::sales::{self, Installation};
+use crate::store::sales::{self, Installation, Order};
 use crate::store::search::{self, EventScope};
-use crate::store::{clusters, flags, jobs};
-use crate::text::{join, quoted};
+use crate::store::{flags, jobs, names};
+use crate::text::{join, name_key, quoted};
 use leasehold_types::entitlement::calendar::UnitCalendar;
 
 const RECENT_EVENTS: i64 = 10;
@@ -38,6 +39,8 @@ pub struct InstallationOverview {
     /// An order has ended the installation.
     has_ended: bool,
     has_recent_failover: bool,
+    /// Customers and standing orders that releases up to 0.6.0 have stored in several spellings.
+    namesakes: Vec<String>,
 }
 
 /// The most urgent comes first.
@@ -69,7 +72,9 @@ impl Office {
             0,
         )
         .await?;
+        let customers = names::customers_called(&mut snapshot, &installation.customer).await?;
         Ok(InstallationOverview {
+            namesakes: describe_namesakes(&customers, &orders),
             installation,
             has_ended: sets.is_empty() && is_ended(&orders),
             sets,
@@ -115,6 +120,7 @@ impl InstallationOverview {
             problems.extend(flags.iter().map(|flag| (Urgency::Risk, notice(*flag).to_string())));
         }
         problems.extend(self.undelivered_order().map(|text| (Urgency::Risk, text)));
+        problems.extend(self.namesakes.iter().map(|text| (Urgency::Reminder, text.clone())));
         problems.sort_by_key(|(urgency, _)| *urgency);
         problems
     }
@@ -168,24 +174,55 @@ impl InstallationOverview {
                 format!("order {order} takes effect only when the customer has migrated")
             });
         }
-        let (silence, flags) = self.clusters.first()?;
-        let can_arrive =
-            !silence.cluster.is_retired && !flags.contains(&ClusterFlag::DatabaseRolledBack);
-        let uses_files = silence.cluster.last_via == clusters::VIA_FILE;
+        let cluster = self.receiving_cluster()?;
         if serial > sent_serial.max(exported_serial) {
-            let fix = if uses_files { "export" } else { "sync" };
-            return can_arrive.then(|| {
-                format!(
-                    "order {order} waits for the cluster's next report: the customer can run \
-                     `leasehold cloud {fix}`"
-                )
-            });
+            let fix = if cluster.uses_files() { "export" } else { "sync" };
+            return Some(format!(
+                "order {order} waits for the cluster's next report: the customer can run \
+                 `leasehold cloud {fix}`"
+            ));
         }
-        let has_older = (1..*serial).contains(&silence.cluster.reported_serial);
-        (can_arrive && has_older && (uses_files || serial > sent_serial)).then(|| {
+        let has_older = (1..*serial).contains(&cluster.reported_serial);
+        (has_older && (cluster.uses_files() || serial > sent_serial)).then(|| {
             format!("order {order} was sent as a file, and no report has confirmed it yet")
         })
     }
+
+    /// A report that is answered again gets its first reply. This says so if that lacks an order.
+    pub(super) fn order_missing_from_reply(&self, cluster: ClusterId) -> Option<String> {
+        let (reference, serial) = self.newest_order.as_ref()?;
+        let is_waiting =
+            *serial > self.installation.sent_serial && self.receiving_cluster()?.id == cluster;
+        is_waiting.then(|| {
+            format!(
+                "the reply lacks the later order {}: to get it, the customer imports this reply, and \
+                 exports a new report",
+                quoted(reference)
+            )
+        })
+    }
+
+    fn receiving_cluster(&self) -> Option<&ClusterRecord> {
+        let (Silence { cluster, .. }, flags) = self.clusters.first()?;
+        (!cluster.is_retired && !flags.contains(&ClusterFlag::DatabaseRolledBack))
+            .then_some(cluster)
+    }
+}
+
+fn describe_namesakes(customers: &[String], orders: &[Order]) -> Vec<String> {
+    let undone = undone_references(orders);
+    let mut spellings = BTreeMap::<_, Vec<_>>::new();
+    for Order { reference, .. } in orders.iter().filter(|it| !undone.contains(&*it.reference)) {
+        spellings.entry(name_key(reference)).or_default().push(reference.clone());
+    }
+    let orders =
+        spellings.values().map(|names| ("orders", &names[..], "if one is a repeat, undo it"));
+    let groups = orders.chain([("customers", customers, "rename one")]);
+    let describe = |(what, names, advice): (&str, &[String], &str)| {
+        let names = join(names.iter().map(|name| quoted(name)));
+        format!("the {what} {names} differ only in their spelling: {advice}")
+    };
+    groups.filter(|(_, names, _)| names.len() > 1).map(describe).collect()
 }
 
 pub(crate) fn contract_problems(sets: &[LicenseSet], today: Date) -> Vec<(Urgency, String)> {

@@ -37,7 +37,7 @@ pub(super) async fn order_warnings(
     }
     let mut lines: Vec<String> =
         covered.iter().map(|(feature, days)| describe_covered(feature, days)).collect();
-    let uses_files = clusters::get(connection, cluster).await?.last_via == clusters::VIA_FILE;
+    let uses_files = clusters::get(connection, cluster).await?.uses_files();
     let delivered_by = if uses_files {
         now + i64::from(installation.contact_days) * DAY_S
     } else {

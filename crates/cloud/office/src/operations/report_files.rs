@@ -1,4 +1,4 @@
-//! The audit trail of report files. A report by itself is no event, but a person's upload is.
+//! What people see of report files. A report by itself is no event, but a person's upload is.
 
 use leasehold_types::names::ClusterId;
 
@@ -8,6 +8,13 @@ use crate::store::sales::{self, Installation};
 use crate::store::{clusters, events};
 
 impl Office {
+    /// Warns if the reply that a cluster's report has just got lacks an order.
+    pub async fn reply_warning(&self, cluster: ClusterId) -> anyhow::Result<Option<String>> {
+        let known = clusters::find(&mut *self.store.read().await?, cluster).await?;
+        let Some(known) = known else { return Ok(None) };
+        Ok(self.overview(known.installation).await?.order_missing_from_reply(cluster))
+    }
+
     /// Records that the actor gets the reply to a report. Returns the cluster's installation, unless
     /// its enrollment was refused, and the outcome of the first time that the form was sent.
     pub async fn record_report_file(

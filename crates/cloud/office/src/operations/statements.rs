@@ -19,6 +19,7 @@ use crate::store::statements::{self, BilledUsage, EncodedStatement, StatementSum
 use crate::store::{
     Connection, deliveries, events, owners, sales, search, set_usage, suspension, usage,
 };
+use crate::text::search_key;
 
 impl Office {
     pub async fn statements(&self) -> anyhow::Result<Vec<StatementSummary>> {
@@ -78,8 +79,8 @@ impl Office {
         if !exact.is_empty() {
             return Ok(exact);
         }
-        let part = text.to_lowercase();
-        let is_similar = |account: &&Account| account.customer.to_lowercase().contains(&part);
+        let part = search_key(text);
+        let is_similar = |account: &&Account| search_key(&account.customer).contains(&part);
         found.extend(statement.accounts().filter(is_similar).filter_map(owner));
         Ok(found)
     }

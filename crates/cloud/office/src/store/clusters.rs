@@ -11,7 +11,7 @@ use leasehold_types::names::{ClusterId, Series};
 use sqlx::{AssertSqlSafe, Row as _};
 
 use super::{Connection, Row, WriteTransaction, from_sql_integer, sales, to_sql_integer};
-use crate::calendar::{DAY_S, now_s};
+use crate::calendar::{DAY_S, now_s, today};
 use crate::paging::{ListPage, PageRequest};
 use crate::rejection::RejectionKind::NotFound;
 use crate::text::join;
@@ -35,7 +35,7 @@ pub struct ClusterRecord {
     pub series: Series,
     /// The time of the last report that counted as contact.
     pub last_contact_at: i64,
-    /// The time of the last report, even if the cluster was retired or had no quorum.
+    /// When the newest report was made, even if the cluster was retired or had no quorum.
     pub last_report_at: i64,
     /// How the last report arrived: `http`, `https` or `file`.
     pub last_via: String,
@@ -49,6 +49,13 @@ pub struct ClusterRecord {
     /// Whether the vendor has been notified that this cluster has stopped reporting. The column is
     /// called `is_silent`.
     pub is_notice_sent: bool,
+}
+
+impl ClusterRecord {
+    /// Whether people carry its reports across an air gap.
+    pub fn uses_files(&self) -> bool {
+        self.last_via == VIA_FILE
+    }
 }
 
 pub struct ClusterFilter {
@@ -268,20 +275,26 @@ pub(crate) async fn find_series(
     }))
 }
 
-/// Records the number and the time of a report in its series. `last_seq` never decreases.
+/// Records the number and the time of a report in its series. Neither ever decreases.
 pub(crate) async fn continue_series(
     transaction: &mut WriteTransaction,
     report: &Report,
+    via: &str,
 ) -> anyhow::Result<()> {
+    // A file may travel for weeks, and tells only the day of its export.
+    let today = today()?;
+    let exported = report.to.filter(|day| via == VIA_FILE && *day < today);
+    let made_at = exported.map_or_else(now_s, |day| day.days_since_epoch().cast_signed() * DAY_S);
     let upsert = sqlx::query(
         "INSERT INTO series (cluster, id, last_seq, last_at, is_closed) VALUES ($1, $2, $3, $4, 0) \
-         ON CONFLICT (cluster, id) DO UPDATE SET last_at = $4, \
+         ON CONFLICT (cluster, id) DO UPDATE SET \
+         last_at = CASE WHEN series.last_at > $4 THEN series.last_at ELSE $4 END, \
          last_seq = CASE WHEN series.last_seq > $3 THEN series.last_seq ELSE $3 END",
     )
     .bind(report.cluster.to_string())
     .bind(report.series.to_string())
     .bind(to_sql_integer(report.seq))
-    .bind(now_s());
+    .bind(made_at);
     upsert.execute(&mut **transaction).await?;
     Ok(())
 }

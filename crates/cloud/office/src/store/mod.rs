@@ -45,6 +45,7 @@ pub mod key_sets;
 mod lineage;
 pub mod location;
 mod migrations;
+pub(crate) mod names;
 pub(crate) mod owners;
 pub mod people;
 mod postgres;

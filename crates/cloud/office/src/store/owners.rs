@@ -2,15 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::ensure;
 use sqlx::AssertSqlSafe;
 
 use super::sales::{Customer, Installation};
 use super::{Connection, WriteTransaction, events, statements};
 use crate::calendar::Month;
 use crate::event::Activity;
-use crate::rejection::RejectionKind::Conflict;
-use crate::text::quoted;
 
 pub(crate) async fn change(
     transaction: &mut WriteTransaction,
@@ -18,14 +15,8 @@ pub(crate) async fn change(
     customer: &Customer,
     name: &str,
 ) -> anyhow::Result<()> {
-    let query = sqlx::query("SELECT id FROM installations WHERE customer = $1 AND name = $2");
-    let namesake = query.bind(customer.id).bind(name).fetch_optional(&mut **transaction).await?;
-    let message = format!(
-        "{} has an installation called {} already: give another name",
-        customer.name,
-        quoted(name)
-    );
-    ensure!(namesake.is_none(), Conflict.of("name", message));
+    super::names::check_installation_is_new(transaction, customer, name, Some(installation.id))
+        .await?;
     if let Some(month) = statements::newest_month(transaction).await? {
         let insert =
             sqlx::query("INSERT INTO former_owners VALUES ($1, $2, $3) ON CONFLICT DO NOTHING");

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{bail, ensure};
+use anyhow::bail;
 use futures::TryStreamExt as _;
 use leasehold_types::entitlement::{Date, Entitlement, FORMAT, LicenseSet};
 use leasehold_types::limits::CONTACT_DAYS_MIN;
@@ -15,7 +15,7 @@ use serde::Serialize;
 use sqlx::Row as _;
 
 use super::{
-    Connection, Row, WriteTransaction, clusters, events, from_sql_integer, lineage, serials,
+    Connection, Row, WriteTransaction, clusters, events, from_sql_integer, lineage, names, serials,
     to_sql_integer,
 };
 use crate::calendar::now_s;
@@ -24,7 +24,7 @@ use crate::contracts::undo::SoldTerms;
 use crate::event::{Activity, AsText, Notice};
 use crate::paging::{ListPage, PageRequest};
 use crate::rejection::RejectionKind::{Conflict, NotFound};
-use crate::text::quoted;
+use crate::text::{choose_spelling, quoted};
 
 #[derive(Clone, Debug, Serialize)]
 pub struct Customer {
@@ -148,7 +148,8 @@ pub async fn upsert_customer(
     name: &str,
     contact: &str,
 ) -> anyhow::Result<i64> {
-    let is_new = is_customer_name_free(transaction, name).await?;
+    let known = sqlx::query("SELECT id FROM customers WHERE name = $1").bind(name);
+    let is_new = known.fetch_optional(&mut **transaction).await?.is_none();
     let upsert = sqlx::query(
         "INSERT INTO customers (name, contact) VALUES ($1, $2) \
          ON CONFLICT (name) DO UPDATE SET contact = excluded.contact RETURNING id",
@@ -164,27 +165,11 @@ pub async fn rename_customer(
     customer: &Customer,
     to: &str,
 ) -> anyhow::Result<()> {
-    check_customer_name_is_free(transaction, to).await?;
+    names::check_customer_is_new(transaction, to, Some(&customer.name)).await?;
     let update = sqlx::query("UPDATE customers SET name = $2 WHERE id = $1");
     update.bind(customer.id).bind(to).execute(&mut **transaction).await?;
     let event = Activity::CustomerRenamed { from: customer.name.clone(), to: to.into() };
     events::record(transaction, None, &event).await
-}
-
-pub(crate) async fn check_customer_name_is_free(
-    connection: &mut Connection,
-    name: &str,
-) -> anyhow::Result<()> {
-    ensure!(
-        is_customer_name_free(connection, name).await?,
-        Conflict.of("name", format!("a customer is called {} already", quoted(name)))
-    );
-    Ok(())
-}
-
-async fn is_customer_name_free(connection: &mut Connection, name: &str) -> sqlx::Result<bool> {
-    let query = sqlx::query("SELECT id FROM customers WHERE name = $1").bind(name);
-    Ok(query.fetch_optional(connection).await?.is_none())
 }
 
 /// Like [`upsert_customer`], but also sets or clears the external id.
@@ -210,21 +195,28 @@ pub async fn customer(
     connection: &mut Connection,
     key: CustomerKey<'_>,
 ) -> anyhow::Result<Customer> {
-    let (query, missing) = match key {
-        CustomerKey::Id(id) => (
-            sqlx::query("SELECT * FROM customers WHERE id = $1").bind(id),
-            NotFound.of("customer_id", format!("there is no customer {id}")),
-        ),
+    let missing = match key {
+        CustomerKey::Id(id) => NotFound.of("customer_id", format!("there is no customer {id}")),
         CustomerKey::Name(name) => {
-            let missing =
-                NotFound.of("customer", format!("no customer is called {}", quoted(name)));
-            // PostgreSQL fails a query with this character.
-            ensure!(!name.contains('\0'), missing);
-            (sqlx::query("SELECT * FROM customers WHERE name = $1").bind(name), missing)
+            NotFound.of("customer", format!("no customer is called {}", quoted(name)))
         }
     };
-    let row = query.fetch_optional(connection).await?;
-    customer_from_row(&row.ok_or_else(|| missing.see("customer list"))?)
+    Ok(find_customer(connection, key).await?.ok_or_else(|| missing.see("customer list"))?)
+}
+
+pub(crate) async fn find_customer(
+    connection: &mut Connection,
+    key: CustomerKey<'_>,
+) -> anyhow::Result<Option<Customer>> {
+    let query = match key {
+        CustomerKey::Id(id) => sqlx::query("SELECT * FROM customers WHERE id = $1").bind(id),
+        CustomerKey::Name(name) => {
+            let stored = names::customers_called(connection, name).await?;
+            sqlx::query("SELECT * FROM customers WHERE name = $1")
+                .bind(choose_spelling("customer", name, stored)?)
+        }
+    };
+    query.fetch_optional(connection).await?.as_ref().map(customer_from_row).transpose()
 }
 
 pub async fn customer_page(
@@ -232,12 +224,17 @@ pub async fn customer_page(
     filter: CustomerFilter,
     page: PageRequest<i64>,
 ) -> anyhow::Result<ListPage<Customer, i64>> {
+    let mut name = filter.name;
+    if let Some(typed) = &name {
+        let stored = names::customers_called(connection, typed).await?;
+        name = choose_spelling("name", typed, stored).ok().flatten().or(name);
+    }
     let query = sqlx::query(
         "SELECT * FROM customers WHERE id > $1 AND ($2 IS NULL OR name = $2) \
          AND ($3 IS NULL OR external_id = $3) ORDER BY id LIMIT $4",
     )
     .bind(page.after.unwrap_or(0))
-    .bind(filter.name)
+    .bind(name)
     .bind(filter.external_id)
     .bind(page.sql_limit());
     let rows = query.fetch_all(connection).await?;
@@ -261,13 +258,6 @@ pub async fn customers(connection: &mut Connection) -> anyhow::Result<Vec<(Strin
     rows.iter().map(|row| Ok((row.try_get("name")?, row.try_get("contact")?))).collect()
 }
 
-/// One name in each line, which is several times as fast to read as one in each row.
-pub(crate) async fn customer_names(connection: &mut Connection) -> sqlx::Result<String> {
-    sqlx::query_scalar("SELECT coalesce(string_agg(name, '\n'), '') FROM customers")
-        .fetch_one(connection)
-        .await
-}
-
 pub async fn add_installation(
     transaction: &mut WriteTransaction,
     customer_name: &str,
@@ -276,20 +266,17 @@ pub async fn add_installation(
     today: Date,
 ) -> anyhow::Result<i64> {
     let customer = customer(transaction, CustomerKey::Name(customer_name)).await?;
+    names::check_installation_is_new(transaction, &customer, name, None).await?;
     let insert = sqlx::query(
         "INSERT INTO installations (customer, name, serial, issued, contact_days, legacy) \
-         VALUES ($1, $2, 0, $3, $4, $5) ON CONFLICT DO NOTHING RETURNING id",
+         VALUES ($1, $2, 0, $3, $4, $5) RETURNING id",
     )
     .bind(customer.id)
     .bind(name)
     .bind(today.to_string())
     .bind(i64::from(CONTACT_DAYS_MIN))
     .bind(legacy);
-    let Some(row) = insert.fetch_optional(&mut **transaction).await? else {
-        let message =
-            format!("{} has an installation called {} already", customer.name, quoted(name));
-        bail!(Conflict.of("name", message));
-    };
+    let row = insert.fetch_one(&mut **transaction).await?;
     let id = lineage::renumber(transaction, lineage::INSTALLATIONS, row.try_get("id")?).await?;
     let event = Activity::InstallationAdded { name: name.into(), legacy: legacy.map(Into::into) };
     events::record(transaction, Some(id), &event).await?;

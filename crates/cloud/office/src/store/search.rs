@@ -7,8 +7,10 @@ use leasehold_types::entitlement::{Date, LicenseSet};
 use sqlx::{AssertSqlSafe, Row as _};
 
 use super::clusters::VIA_FILE;
-use super::{Connection, Row};
+use super::{Connection, Row, names};
 use crate::calendar::{DAY_S, now_s};
+use crate::notices::silence::LAST_NOTICE_DAYS;
+use crate::text::{join, search_key};
 
 /// Several lists of this length fit on a page.
 pub const PAGE_ROWS: usize = 25;
@@ -96,7 +98,7 @@ pub async fn find(
     if text.is_empty() {
         return fetch_page(connection, select_hits("ORDER BY"), &[], offset, hit_from_row).await;
     }
-    let Condition { matches, exact, values } = condition(text);
+    let Condition { matches, exact, values } = condition(connection, text).await?;
     let sql =
         select_hits(&format!("WHERE {matches} ORDER BY CASE WHEN {exact} THEN 0 ELSE 1 END,"));
     fetch_page(connection, sql, &values, offset, hit_from_row).await
@@ -107,7 +109,7 @@ pub(crate) async fn customer_names(
     connection: &mut Connection,
     text: &str,
 ) -> anyhow::Result<BTreeSet<String>> {
-    let Condition { matches, values, .. } = condition(text);
+    let Condition { matches, values, .. } = condition(connection, text).await?;
     let mut query = sqlx::query_scalar(AssertSqlSafe(format!(
         "SELECT DISTINCT customers.name FROM customers \
          LEFT JOIN installations ON installations.customer = customers.id WHERE {matches}"
@@ -125,23 +127,24 @@ struct Condition {
     values: Vec<String>,
 }
 
-fn condition(text: &str) -> Condition {
+async fn condition(connection: &mut Connection, text: &str) -> anyhow::Result<Condition> {
     let number: i64 = text.parse().unwrap_or(0);
+    let mut values = vec![text.to_owned()];
+    values.extend(names::references_like(connection, text).await?);
+    let references = join((1..=values.len()).map(|index| format!("${index}")));
     let mut exact = format!(
         "installations.id = {number} OR external_id = $1 OR legacy = $1 \
-         OR installations.id IN (SELECT installation FROM orders WHERE reference = $1)"
+         OR installations.id IN (SELECT installation FROM orders WHERE reference IN ({references}))"
     );
     if text.len() >= CLUSTER_PREFIX_MIN && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         exact += " OR installations.id IN \
                   (SELECT installation FROM clusters WHERE clusters.id LIKE lower($1) || '%')";
     }
-    let mut values = vec![text.to_owned()];
-    let mut matches = exact.clone();
-    for pattern in name_patterns(text) {
-        values.push(pattern);
-        matches += &format!(" OR lower(customers.name) LIKE ${} ESCAPE '!'", values.len());
-    }
-    Condition { matches, exact, values }
+    let part = search_key(text);
+    let named = names::customers_where(connection, |name| search_key(name).contains(&part)).await?;
+    // SQL has no empty list, and no customer has the number 0.
+    let ids = join(named.iter().map(|(id, _)| *id).chain([0]));
+    Ok(Condition { matches: format!("{exact} OR customers.id IN ({ids})"), exact, values })
 }
 
 pub async fn of_customer(
@@ -160,17 +163,6 @@ fn select_hits(clauses: &str) -> String {
          LEFT JOIN installations ON installations.customer = customers.id \
          {clauses} customers.name, installations.name"
     )
-}
-
-/// In these columns, `lower` changes only ASCII letters. For the others, this tries the usual spellings.
-fn name_patterns(text: &str) -> BTreeSet<String> {
-    let text = text.replace('!', "!!").replace('%', "!%").replace('_', "!_");
-    let lower = text.to_lowercase();
-    let capitalized = lower.split_inclusive([' ', '-']).flat_map(|word| {
-        word.chars().take(1).flat_map(char::to_uppercase).chain(word.chars().skip(1))
-    });
-    let spellings = [capitalized.collect(), text.to_uppercase(), lower, text];
-    spellings.iter().map(|spelling| format!("%{}%", spelling.to_ascii_lowercase())).collect()
 }
 
 /// The newest event comes first.
@@ -212,9 +204,6 @@ pub async fn events(
     fetch_page(connection, sql, &[], offset, from_row).await
 }
 
-/// Weeks between two report files are normal. Such a cluster is late if only these days are left.
-pub const FEW_DAYS_LEFT: i64 = 10;
-
 /// The enrolled clusters without contact for `after_s`, unless their contracts have ended. The one
 /// whose licenses stop first comes first.
 pub async fn late_clusters(
@@ -229,7 +218,7 @@ pub async fn late_clusters(
     let sql = format!(
         "SELECT {LABEL}, contact, {silent_days} AS silent_days, {left_days} AS left_days \
          FROM clusters {JOIN_LABEL} WHERE is_retired = 0 AND last_contact_at <= {now} - {after_s} \
-         AND (last_via <> '{VIA_FILE}' OR {left_days} <= {FEW_DAYS_LEFT}) \
+         AND (last_via <> '{VIA_FILE}' OR {left_days} <= {LAST_NOTICE_DAYS}) \
          AND (serial = 0 OR '{today}' <= \
          (SELECT max({CONTRACT_END}) FROM sets WHERE sets.installation = installations.id)) \
          ORDER BY left_days, clusters.id"

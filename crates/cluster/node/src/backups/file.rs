@@ -146,7 +146,7 @@ mod tests {
             saved_unix_ms: 0,
             level: ledger.level(),
         };
-        Backup { header, ledger }
+        Backup { header, ledger, authorities: None }
     }
 
     #[test]

@@ -14,6 +14,8 @@ use leasehold_actor::{BoxError, CancellationToken};
 use leasehold_consensus::Backup;
 use leasehold_host::{DependencyHealth, run_on_new_thread};
 use leasehold_ledger::command::Command;
+use leasehold_types::certificate::RotationState;
+use leasehold_types::client_certificate::AccessReport;
 use tokio::time::{Instant, sleep};
 
 pub use self::file::{
@@ -63,12 +65,17 @@ impl BackupTask {
     async fn save_when_due(&self) {
         let mut saved_hour = None;
         let mut tried_revocations = self.revocation_count();
+        let mut tried_authorities = None;
         let mut not_before = Instant::now() + PAUSE;
         loop {
             sleep(POLL_INTERVAL).await;
             let hour = Some(self.context.clock.wall_ms() / HOUR_MS);
             let revocations = self.revocation_count();
+            let in_use = authorities(self.context.observations.access());
+            let has_rotated = tried_authorities.is_some() && tried_authorities != in_use;
+            tried_authorities = in_use;
             if revocations == tried_revocations
+                && !has_rotated
                 && (hour == saved_hour || Instant::now() < not_before)
             {
                 continue;
@@ -87,15 +94,14 @@ impl BackupTask {
 
     /// Returns `false` if this node has no state that is worth saving.
     async fn save(&self) -> Result<bool, BoxError> {
-        let NodeContext { node, consensus, clock, .. } = self.context.clone();
-        if consensus.read(|replica| replica.divergence_detector.is_diverged(node)) {
+        let context = self.context.clone();
+        if context.consensus.read(|replica| replica.divergence_detector.is_diverged(context.node)) {
             return Ok(false);
         }
         let has_leader = self.context.leader_with_quorum().await.is_some();
         let folder = self.folder.clone();
         let is_saved = run_on_new_thread("backup", move || {
-            let backup = consensus.capture_backup(clock.wall_ms());
-            backup.map_or(Ok(false), |backup| write_files(&folder, &backup))
+            capture(&context).map_or(Ok(false), |backup| write_files(&folder, &backup))
         });
         let is_saved = is_saved.await??;
         if is_saved && has_leader && !self.is_in_data_dir {
@@ -104,6 +110,28 @@ impl BackupTask {
         }
         Ok(is_saved)
     }
+}
+
+/// `None` if the node has no ledger yet.
+#[must_use]
+pub fn capture(context: &NodeContext) -> Option<Backup> {
+    let backup = context.consensus.capture_backup(context.clock.wall_ms())?;
+    Some(Backup { authorities: authorities(context.observations.access()), ..backup })
+}
+
+/// Whether a node with this report would undo a step of a rotation if it were restored from `backup`.
+#[must_use]
+pub fn is_behind(report: AccessReport, backup: &Backup) -> bool {
+    let Some((own, saved)) = authorities(report).zip(backup.authorities.as_ref()) else {
+        return false;
+    };
+    own.iter()
+        .zip(saved)
+        .any(|(own, saved)| (own.begins_s, own.step) < (saved.begins_s, saved.step))
+}
+
+fn authorities(report: AccessReport) -> Option<[RotationState; 2]> {
+    Some([report.node_authority?, report.client_authority?])
 }
 
 fn write_files(folder: &Path, backup: &Backup) -> Result<bool, BoxError> {

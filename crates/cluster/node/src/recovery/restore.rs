@@ -71,7 +71,7 @@ pub async fn restore(
     stores: &RaftStores,
     options: RestoreOptions,
 ) -> Result<(), RecoveryError> {
-    let Backup { header, mut ledger } = backup;
+    let Backup { header, mut ledger, .. } = backup;
     let RestoreOptions { peer, longest_checkout_ms, is_rehearsal, order, wall_ms } = options;
     let node = directory.node();
     let has_entries = stores.log.last().map_err(std::io::Error::from)?.is_some();

@@ -157,7 +157,7 @@ fn cluster_denial_reason(ledger: &Ledger) -> Option<&'static str> {
         ledger.sets().iter().any(|(_, set)| set.contract == ContractPhase::Running);
     if ledger.has_contact_lapsed() {
         Some(
-            "the vendor could not be reached for too long (CONTACT_LAPSED): see `leasehold cloud status`",
+            "there was no reply from the vendor for too long (CONTACT_LAPSED): see `leasehold cloud status`",
         )
     } else if ledger.installed_entitlement().is_some() && !has_running_contract {
         Some("no license set has a running contract: see `leasehold set list`")

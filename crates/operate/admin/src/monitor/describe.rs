@@ -298,6 +298,7 @@ fn contact_and_sites() {
         "leasehold_contact_lapsed",
         "1 if nodes grant no new licenses until the vendor answers."
     );
+    describe_gauge!("leasehold_reports_by_file", "1 if people carry the reports to the vendor.");
     // A License Node is the vendor's server.
     describe_counter!(
         "leasehold_cloud_attempts_total",

@@ -184,6 +184,8 @@ pub(super) fn ledger(ledger: &Ledger, has_failed_check: bool, now_ms: i64) {
     let ContactAge { state, age_ms, limit_ms } = ledger.contact_age(ledger.clock_ms());
     let age_ms = if state == ContactState::NotCounted { 0 } else { age_ms };
     contact(age_ms, limit_ms, state == ContactState::Lapsed);
+    gauge!("leasehold_reports_by_file")
+        .set(bool_to_gauge(crate::problems::licenses::reports_by_file(ledger)));
     sites_and_backups(ledger);
     invariant_violations("ledger", has_failed_check);
 }

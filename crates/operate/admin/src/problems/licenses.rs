@@ -3,7 +3,7 @@
 use leasehold_display::{format_count, format_rough_duration};
 use leasehold_health::{Kind, Problem};
 use leasehold_history::calendar::Calendar;
-use leasehold_ledger::cloud::{ContactState, ExchangeOutcome};
+use leasehold_ledger::cloud::{ContactAge, ContactState, ExchangeOutcome};
 use leasehold_ledger::id::SetName;
 use leasehold_ledger::shortfall::{Shortfall, shortfalls};
 use leasehold_ledger::usage::{CounterValues, UsageCounter};
@@ -111,20 +111,41 @@ fn failed_report(ledger: &Ledger, has_leader: bool) -> Option<Problem> {
     Some(Problem::new(Kind::ReportFailed, cause, advice).since(failed.last().map(|it| it.wall_ms)))
 }
 
+pub(crate) fn reports_by_file(ledger: &Ledger) -> bool {
+    ledger.cloud().enrollment().is_some_and(|enrollment| enrollment.urls().is_empty())
+}
+
+/// Weeks between two report files are normal, so such a cluster is overdue only shortly before its limit.
+pub(crate) fn judged_contact(ledger: &Ledger, clock_ms: u64) -> ContactAge {
+    const FILE_WARNING_DAYS: u64 = 10;
+    let mut contact = ledger.contact_age(clock_ms);
+    let has_time =
+        contact.limit_ms.saturating_sub(contact.age_ms) > FILE_WARNING_DAYS * ledger.day_ms();
+    if contact.state == ContactState::Overdue && has_time && reports_by_file(ledger) {
+        contact.state = ContactState::Current;
+    }
+    contact
+}
+
 fn lost_contact(ledger: &Ledger) -> Option<Problem> {
-    let contact = ledger.contact_age(ledger.clock_ms());
+    let contact = judged_contact(ledger, ledger.clock_ms());
     let [days, limit] = [contact.age_ms, contact.limit_ms].map(|ms| ms / ledger.day_ms());
     let cause = match contact.state {
         ContactState::NotCounted | ContactState::Current => return None,
         ContactState::Overdue => format!(
-            "the vendor could not be reached for {days} days. After {limit} days, nodes grant no new licenses"
+            "there was no reply from the vendor for {days} days. After {limit} days, nodes grant no new licenses"
         ),
         ContactState::Lapsed => {
-            "the vendor could not be reached for too long, so nodes grant no new licenses"
+            "there was no reply from the vendor for too long, so nodes grant no new licenses"
                 .to_owned()
         }
     };
-    let problem = Problem::new(Kind::VendorContact, cause, "See `leasehold cloud status`");
+    let advice = if reports_by_file(ledger) {
+        "Bring the vendor the file that `leasehold cloud export FILE` writes, and import the reply"
+    } else {
+        "See `leasehold cloud status`"
+    };
+    let problem = Problem::new(Kind::VendorContact, cause, advice);
     let since = ledger.wall_ms().saturating_sub_unsigned(contact.age_ms);
     Some(problem.critical_if(contact.state == ContactState::Lapsed).since(since))
 }

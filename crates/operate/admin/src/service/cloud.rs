@@ -254,7 +254,7 @@ fn sample(ledger: &Ledger) -> v1::SampleReportResponse {
 fn build_status(replica: &Replica, now: Moment) -> v1::CloudStatusResponse {
     let ledger = &replica.ledger;
     let cloud = ledger.cloud();
-    let contact = ledger.contact_age(replica.clock_ms(now));
+    let contact = crate::problems::licenses::judged_contact(ledger, replica.clock_ms(now));
     let enrollment = cloud.enrollment();
     let state = match contact.state {
         // No license is installed yet, so there is no limit on the time without contact.

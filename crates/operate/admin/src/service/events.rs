@@ -185,11 +185,11 @@ fn cloud_event(event: &CloudEvent) -> Wording {
         IdentityChanged { .. } => say!(CloudIdentity, "reports are signed with another key"),
         NoContact { days, left_days } => say!(
             ContactOverdue,
-            "the vendor could not be reached for {days} days. After {left_days} more, nodes grant no new licenses: see `leasehold cloud status`"
+            "there was no reply from the vendor for {days} days. After {left_days} more, nodes grant no new licenses: see `leasehold cloud status`"
         ),
         ContactLapsed => say!(
             ContactLapsed,
-            "ALARM: the vendor could not be reached for too long: nodes grant no new licenses until it answers"
+            "ALARM: there was no reply from the vendor for too long: nodes grant no new licenses until one arrives"
         ),
         ContactRestored => {
             say!(ContactRestored, "the vendor has answered: nodes grant new licenses again")

@@ -61,7 +61,7 @@ impl<'a> IsolatedNode<'a> {
         if !self.open_sets().is_empty() {
             None
         } else if self.has_contact_lapsed() {
-            Some("the vendor could not be reached for too long, and only a leader reports to it")
+            Some("there was no reply from the vendor for too long, and only a leader reports to it")
         } else if self.is_activation_pending() {
             Some("it has not activated its backup set yet")
         } else if self.own_running_sets().next().is_none() {

@@ -523,7 +523,7 @@ impl AdminService {
             let days = entitlement.contact_days;
             if !force && ledger.would_contact_lapse_with(days) {
                 return Err(Status::failed_precondition(format!(
-                    "the vendor could not be reached for longer than the {days} days that this entitlement allows: nodes \
+                    "there was no reply from the vendor for longer than the {days} days that this entitlement allows: nodes \
                      would grant no new licenses from now on. If you want that, add --force"
                 )));
             }

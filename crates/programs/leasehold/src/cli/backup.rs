@@ -74,7 +74,7 @@ pub(super) struct RestoreOptions {
     /// vendor. Keep your engines away from it, because it grants the same units as the original.
     #[arg(long)]
     rehearsal: bool,
-    /// Restores this file, although a backup in the same folder has a later state.
+    /// Restores this file, although a backup in the same folder has a later state, or the node's secret is older.
     #[arg(long)]
     force: bool,
     /// Makes all checks, and restores nothing.
@@ -105,7 +105,7 @@ pub(super) async fn run(command: BackupCommand, output: Output) -> Result<(), Fa
             let backup = read_backup(&file, cluster)?;
             output.print(&BackupSummary::new(&file, &backup), |summary| summary.text("is intact"))
         }
-        BackupCommand::Restore(options) => restore(options, output).await,
+        BackupCommand::Restore(options) => Box::pin(restore(options, output)).await,
     }
 }
 
@@ -152,6 +152,12 @@ async fn restore(options: RestoreOptions, output: Output) -> Result<(), Failure>
     if !rehearsal {
         if !options.force {
             require_latest(&file, &backup)?;
+            if leasehold_server::has_older_secret(&backup, &config).map_err(anyhow::Error::from)? {
+                return Err(Failure::failed(
+                    "nothing was restored, because this node's secret is from before a rotation: install it from \
+                     the newest folder `cluster`. If that is lost, add --force, and rotate again",
+                ));
+            }
         }
         let unanswered = check_restore(&backup, &config).await.context("nothing was restored")?;
         options.other_machines.require_no_stranger(unanswered).await?;
@@ -164,7 +170,7 @@ async fn restore(options: RestoreOptions, output: Output) -> Result<(), Failure>
         if output == Output::Table {
             write_stdout(&format!(
                 "{}\n{}\nThe node grants nothing for {wait} after its start.\n\
-                 Not checked: whether its secret and revocations are the newest. Older ones undo a rotation.\n",
+                 Not checked: whether its secret and revocations have the changes since this backup.\n",
                 summary.text("is intact"),
                 rebuild_statement(longest_checkout.ms(), summary.state_unix_ms, needs_gone),
             ))?;
@@ -232,7 +238,7 @@ fn read_backup(file: &Path, cluster: Option<ClusterId>) -> Result<Backup, Failur
 }
 
 impl BackupSummary {
-    fn new(file: &Path, Backup { header, ledger }: &Backup) -> Self {
+    fn new(file: &Path, Backup { header, ledger, .. }: &Backup) -> Self {
         Self {
             file: file.to_owned(),
             cluster: header.cluster.to_string(),

@@ -354,6 +354,8 @@ const EXPORT_TIMEOUT: Duration = Duration::from_mins(2);
 
 async fn export(options: &FileOptions, output: Output) -> Result<(), Failure> {
     let target = options.connection.target().await?;
+    let is_repeat =
+        target.call(target.cloud().sample_report(v1::SampleReportRequest {})).await?.is_under_way;
     let report = target
         .call_with_timeout(EXPORT_TIMEOUT, target.cloud().export_report(v1::ExportReportRequest {}))
         .await?;
@@ -364,6 +366,11 @@ async fn export(options: &FileOptions, output: Output) -> Result<(), Failure> {
         0 => format!(
             "there is no quorum, so {path} has the usage that this node knows, and needs no reply: \
              bring it to the vendor"
+        ),
+        // The first report is made at the enrollment.
+        number @ 2.. if is_repeat => format!(
+            "report {number} still has no reply, so {path} has it again, without later usage: bring it to \
+             the vendor, install the reply with `leasehold cloud import FILE`, and export again"
         ),
         number => format!(
             "report {number} is in {path}: bring it to the vendor, and install the reply with \

@@ -51,7 +51,7 @@ use self::tasks::ShutdownStages;
 use crate::liveness;
 
 pub use self::listeners::check_files;
-pub use self::restore::{check_restore, restore_backup};
+pub use self::restore::{check_restore, has_older_secret, restore_backup};
 pub use self::shutdown::{RunError, serve_as_removed};
 
 /// Why a node could not be started.

@@ -26,6 +26,17 @@ pub async fn check_restore(
     Ok(require_cluster_gone(backup, config.node.id(), listed, &dialer).await?)
 }
 
+/// Whether the secret of `config` lacks a step of a rotation that the cluster had at the time of `backup`.
+///
+/// # Errors
+/// The secret can't be read.
+pub fn has_older_secret(backup: &Backup, config: &NodeConfig) -> Result<bool, StartError> {
+    let mut certificates = Certificates::read_only(config);
+    certificates.peer_connector(config)?;
+    let report = certificates.access_report(&leasehold_transport::ClientRegistry::default());
+    Ok(leasehold_node::backups::is_behind(report, backup))
+}
+
 /// Makes the node of `config` the only member of the cluster in `backup`. The node must not run.
 ///
 /// # Errors

@@ -79,8 +79,7 @@ async fn the_statement_has_the_time_above_the_bought_units_and_no_caller_is_deni
     let most = unit_seconds_above_bought(calls.iter().map(|call| &call.possibly));
     println!("billed {billed} unit-seconds, and the engines have recorded {least:.0} to {most:.0}");
     // The rush begins at any moment between two samples, which gains or loses up to half of one.
-    let sampling_error = (RUSH - BOUGHT) as f64 / 2.0;
-    let margin = 0.05 * least + sampling_error;
+    let margin = 0.05 * least + (RUSH - BOUGHT) as f64 / 2.0;
     assert!((least - margin..=most + margin).contains(&billed), "{rows:?}");
     let peaks =
         rows.iter().filter_map(|row| row["burst_peaks"].as_object()).flat_map(|days| days.values());
@@ -111,7 +110,7 @@ async fn assert_cluster_shows(cluster: &mut Cluster, node: u64, bill: &str) {
     std::fs::write(&file, bill).unwrap();
     run_cli(cluster, node, "admin", &["usage", "reconcile", &file])
         .await
-        .assert_exit(0, "Each line matches.");
+        .assert_exit(0, "Each line matches");
     for command in ["totals", "days", "months"] {
         let csv = run_admin(cluster, node, &["usage", command, "--csv"]).await;
         assert!(csv.contains(&format!("{FEATURE},burst,burst_peak_sum,")), "{csv}");

@@ -176,7 +176,7 @@ async fn after_sixty_days_without_the_vendor_running_calls_continue_and_new_ones
     license_node.kill();
     wait_until("`status` warns that the vendor could not be reached", TIMEOUT, async || {
         let status = run_cli(&mut cluster, 1, "admin", &["status", "--details"]).await.stdout;
-        status.contains("the vendor could not be reached for").then_some(())
+        status.contains("there was no reply from the vendor for").then_some(())
     })
     .await;
     let denial = wait_until("the node denies new checkouts", TIMEOUT, async || {
@@ -210,6 +210,23 @@ async fn after_sixty_days_without_the_vendor_running_calls_continue_and_new_ones
     for kind in ["contact.overdue", "contact.lapsed", "contact.restored"] {
         assert!(events.contains(kind), "{kind}: {events}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_that_carries_files_is_overdue_only_in_its_last_days() {
+    let settings = ClusterSettings { contact_day_ms: 250, ..ClusterSettings::quick() };
+    let (mut cluster, _license_node) =
+        start_enrolled(settings, 1, &["--accept-test-clusters"]).await;
+    run_admin(&mut cluster, 1, &["cloud", "endpoints", "--by-file"]).await;
+    let days = wait_until("the contact is late", TIMEOUT, async || {
+        let status = cloud_status(&mut cluster, 1).await;
+        (status.contact() != v1::ContactState::Current)
+            .then(|| status.contact_age_ms / status.day_ms)
+    })
+    .await;
+    assert!(days >= 50, "after {days} days");
+    let status = run_cli(&mut cluster, 1, "admin", &["status", "--details"]).await.stdout;
+    assert!(status.contains("export"), "{status}");
 }
 
 /// `cloud sample` shows the content of a report byte for byte. A report has no names of nodes or

@@ -636,6 +636,22 @@ async fn known_clusters_may_send_more_than_sixty_reports_a_minute_from_one_addre
     }
 }
 
+#[tokio::test]
+async fn order_checks_from_the_same_address_keep_no_report_out() {
+    let mut vendor = VendorFixture::new();
+    vendor.license_node.start(&["--behind-proxy", "10.0.8.0/24"]).await.unwrap();
+    let mut cluster = LedgerOnlyCluster::enrolled(1, &vendor);
+    for _ in 0..70 {
+        let mut stream = TcpStream::connect(vendor.license_node.address()).await.unwrap();
+        let check = b"POST /v1/order-check HTTP/1.0\r\nContent-Length: 0\r\n\r\n";
+        stream.write_all(check).await.unwrap();
+        stream.read_to_end(&mut Vec::new()).await.unwrap();
+    }
+    assert!(
+        post_report(&vendor, vendor.license_node.address(), &cluster.export_report()).is_some()
+    );
+}
+
 /// Different answers would tell unknown clients something about the server.
 #[tokio::test]
 async fn every_invalid_http_request_gets_the_same_answer() {

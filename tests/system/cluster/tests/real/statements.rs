@@ -41,7 +41,7 @@ async fn each_form_of_the_statement_reconciles_and_a_changed_one_does_not() {
             .run(&[&["statement", "close", month, "--dry-run"], format].concat())
             .unwrap();
         for (from, to, exit, expected) in [
-            ("", "", 0, "Each line matches."),
+            ("", "", 0, "Each line matches"),
             ("987654", "987655", 1, "recognitions 987655 billed and 987654 counted"),
             (SOLD_UNITS.0, "other", 1, "recognitions 0 billed and 987654 counted"),
             (&id, &"a".repeat(32), 1, "for another cluster"),
@@ -58,22 +58,23 @@ async fn each_form_of_the_statement_reconciles_and_a_changed_one_does_not() {
 async fn three_months_reconcile_through_an_outage_over_the_end_of_one_and_burst_use() {
     let mut customer = Customer::enroll().await;
     customer.work(day_of_month(1, 10), 1_111, 1).await;
-    customer.report(day_of_month(1, 15)).await;
+    // This file travels over the month's end.
+    customer.report(day_of_month(1, 15), day_of_month(2, 2)).await;
     customer.work(day_of_month(1, 20), 22, 1).await;
     customer.close(1);
     customer.work(day_of_month(2, 10), 3_333, 5).await;
-    customer.report(day_of_month(3, 2)).await;
+    customer.report(day_of_month(3, 2), day_of_month(3, 2)).await;
     customer.close(2);
     customer.work(day_of_month(3, 10), 4_444, 1).await;
-    customer.report(day_of_month(4, 2)).await;
+    customer.report(day_of_month(4, 2), day_of_month(4, 3)).await;
     customer.close(3);
 
-    let late = "Each line matches, or is explained by a late report.";
+    let late = "Each line matches, or is explained by a late report or order.";
     for format in [&["--csv"][..], &["--csv", "--by-set"], &["--json"]] {
         let [first, second, third] = [1, 2, 3].map(|month| customer.statement(month, format));
         assert!(format.len() == 1 || second.contains(",burst,"), "{second}");
         customer.reconcile(&[&first], 0, late).await;
-        customer.reconcile(&[&second], 0, "late: work of earlier months").await;
+        customer.reconcile(&[&second], 1, "Not checked: ").await;
         customer.reconcile(&[&third], 0, "Each line matches.").await;
         customer
             .reconcile(
@@ -127,7 +128,7 @@ impl Customer {
         run_admin(&mut cluster, 1, &["cloud", "keys", keys.to_str().unwrap()]).await;
         let engine = EngineGroup::new().client(&cluster.engine_config(&[1], ""));
         let mut customer = Self { cluster, vendor, engine };
-        customer.report(today()).await;
+        customer.report(today(), today()).await;
         customer
     }
 
@@ -151,13 +152,18 @@ impl Customer {
         call.checkin().await.unwrap();
     }
 
-    async fn report(&mut self, day: Date) {
+    async fn report(&mut self, day: Date, arrival: Date) {
         self.travel_to(day);
+        wait_until("the cluster has the day", TIMEOUT, async || {
+            let sample = run_admin(&mut self.cluster, 1, &["cloud", "sample", "--raw"]).await;
+            sample.contains(&format!(r#""to":"{day}""#)).then_some(())
+        })
+        .await;
         let [report, reply] =
             ["report", "reply"].map(|name| self.cluster.path(&format!("{name}-{day}")));
         let [report, reply] = [&report, &reply].map(|path| path.to_str().unwrap());
         run_admin(&mut self.cluster, 1, &["cloud", "export", report]).await;
-        self.vendor.run_on(day, &["exchange", "--in", report, "--out", reply]);
+        self.vendor.run_on(arrival, &["exchange", "--in", report, "--out", reply]);
         run_admin(&mut self.cluster, 1, &["cloud", "import", reply]).await;
     }
 

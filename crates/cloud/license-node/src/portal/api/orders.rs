@@ -4,10 +4,12 @@ use anyhow::{bail, ensure};
 use axum::response::IntoResponse as _;
 use leasehold_office::calendar::timestamp;
 use leasehold_office::contracts::issuer::OrderChange;
+use leasehold_office::contracts::renewals::RenewalOfAll;
 use leasehold_office::contracts::written_sets;
 use leasehold_office::event::AsText;
+use leasehold_office::operations::delivery::Delivery;
 use leasehold_office::operations::orders::{
-    Delivery, OrderConditions, OrderPreview, OrderRequest, PlacedOrder,
+    OrderConditions, OrderPreview, OrderRequest, PlacedOrder,
 };
 use leasehold_office::rejection::RejectionKind::Invalid;
 use leasehold_office::store::sales::Order;
@@ -29,7 +31,7 @@ struct OrderBody {
     #[serde(default)]
     renew: Vec<RenewalBody>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    renew_all: Option<RenewalDates>,
+    renew_all: Option<RenewalOfAll>,
     #[serde(default)]
     remove: Vec<SetName>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -55,13 +57,6 @@ struct UnitsBody {
 #[serde(deny_unknown_fields, expecting = "an object with set and the new dates")]
 struct RenewalBody {
     set: SetName,
-    contract_end: Option<Date>,
-    maintenance_until: Option<Date>,
-}
-
-#[derive(Clone, Copy, Deserialize, Serialize)]
-#[serde(deny_unknown_fields, expecting = "an object with the new dates")]
-struct RenewalDates {
     contract_end: Option<Date>,
     maintenance_until: Option<Date>,
 }
@@ -122,12 +117,12 @@ impl OrderBody {
             }
             changes.push(OrderChange::Renew { set, contract_end, maintenance_until });
         }
-        if let Some(RenewalDates { contract_end, maintenance_until }) = self.renew_all {
+        if let Some(renewal) = self.renew_all.clone() {
             ensure!(
-                contract_end.or(maintenance_until).is_some(),
+                renewal.contract_end.or(renewal.maintenance_until).is_some(),
                 Invalid.of("renew_all", NO_DATES)
             );
-            changes.push(OrderChange::RenewAll { contract_end, maintenance_until });
+            changes.push(OrderChange::RenewAll(renewal));
         }
         changes.extend(self.remove.iter().cloned().map(OrderChange::Remove));
         changes.extend(self.undo.clone().map(OrderChange::Undo));
@@ -157,9 +152,7 @@ fn order_json(order: Order) -> anyhow::Result<Value> {
             OrderChange::Renew { set, contract_end, maintenance_until } => {
                 body.renew.push(RenewalBody { set, contract_end, maintenance_until });
             }
-            OrderChange::RenewAll { contract_end, maintenance_until } => {
-                body.renew_all = Some(RenewalDates { contract_end, maintenance_until });
-            }
+            OrderChange::RenewAll(renewal) => body.renew_all = Some(renewal),
         }
     }
     let mut document = json!(body);

@@ -2,10 +2,10 @@
 
 use leasehold_office::calendar::{DAY_S, now_s, timestamp, today};
 use leasehold_office::notices::contracts::FIRST_NOTICE_DAYS;
-use leasehold_office::notices::silence::SILENT_AFTER_S;
+use leasehold_office::notices::silence::{LAST_NOTICE_DAYS, SILENT_AFTER_S};
 use leasehold_office::notices::tokens::due_notice;
 use leasehold_office::store::jobs::{self, BackupAge};
-use leasehold_office::store::search::{self, ContractEnd, EventScope, FEW_DAYS_LEFT, PAGE_ROWS};
+use leasehold_office::store::search::{self, ContractEnd, EventScope, PAGE_ROWS};
 use leasehold_office::store::{Connection, tokens, unknown_clusters};
 use leasehold_office::text::join;
 use leasehold_pages::Column::{Number, Text};
@@ -210,7 +210,7 @@ async fn contracts_table(visit: &Visit, snapshot: &mut Connection) -> anyhow::Re
 pub(super) fn days_left_cell(days: i64) -> Cell {
     match days {
         ..0 => Cell::from("none").with_tone(Tone::Bad),
-        0..=FEW_DAYS_LEFT => count_cell(days).with_tone(Tone::Warn),
+        0..=LAST_NOTICE_DAYS => count_cell(days).with_tone(Tone::Warn),
         _ => count_cell(days),
     }
 }

@@ -13,6 +13,7 @@ mod customers;
 mod installation;
 mod order_forms;
 mod orders;
+mod set_forms;
 mod sign_in;
 mod statements;
 mod support;

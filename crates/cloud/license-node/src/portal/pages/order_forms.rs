@@ -6,24 +6,25 @@ use std::str::FromStr;
 
 use leasehold_office::calendar::today;
 use leasehold_office::contracts::issuer::OrderChange;
+use leasehold_office::contracts::renewals::{Contract, RenewalOfAll};
 use leasehold_office::contracts::sets_file::SetsFile;
-use leasehold_office::contracts::written_sets::AutonomySeconds;
+use leasehold_office::contracts::undo::undone_references;
 use leasehold_office::operations::orders::OrderRequest;
 use leasehold_office::rejection::{Rejection, RejectionKind, TermConflict};
 use leasehold_office::store::sales::Installation;
 use leasehold_office::text::{join, quoted};
 use leasehold_pages::{FormField, Input};
-use leasehold_types::entitlement::{
-    Entitlement, FORMAT, FeatureLine, InvalidEntitlement, LicenseSet, SetKind,
-};
+use leasehold_types::entitlement::{Date, FeatureLine, LicenseSet};
 use leasehold_types::file_text;
-use leasehold_types::limits::{CONTACT_DAYS_MIN, ENTITLEMENT_BYTES_MAX};
-use leasehold_types::names::ClusterId;
+use leasehold_types::limits::ENTITLEMENT_BYTES_MAX;
 
+use super::set_forms::{end_fields, pair_fields, parse_pair, parse_set, set_fields};
 use super::visit::{Visit, invalid, rename_field};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum OrderKind {
+    /// A production set, with an equal backup set.
+    Pair,
     NewSet,
     Units,
     Renew,
@@ -39,6 +40,8 @@ pub(super) enum OrderKind {
 
 /// The field for the units of `asr.tier1` is called `units:asr.tier1`.
 const UNITS_PREFIX: &str = "units:";
+/// The field `contract:trial` says whether a renewal of all sets means `trial`.
+const CONTRACT_PREFIX: &str = "contract:";
 
 impl FromStr for OrderKind {
     type Err = &'static str;
@@ -46,6 +49,7 @@ impl FromStr for OrderKind {
     fn from_str(name: &str) -> Result<Self, Self::Err> {
         use OrderKind::{ContactDays, File, NewSet, NextTerm, Remove, Renew, Replace, Units};
         let kinds = [
+            Self::Pair,
             NewSet,
             Units,
             Renew,
@@ -69,6 +73,7 @@ impl OrderKind {
     /// The value of `what` in URLs, and the text of the button.
     pub(super) fn name_and_label(self) -> (&'static str, &'static str) {
         match self {
+            Self::Pair => ("pair", "Production and backup set"),
             Self::NewSet => ("new", "New set"),
             Self::Units => ("units", "More or fewer units"),
             Self::Renew => ("renew", "Renew"),
@@ -86,13 +91,17 @@ impl OrderKind {
     pub(super) fn heading_and_help(self, set: &str) -> (String, &'static str) {
         let (_, label) = self.name_and_label();
         let help = match self {
+            Self::Pair => {
+                "Both sets get the same units and dates. They replace sets with the same names. With two data \
+                 centers, the customer gives each its home."
+            }
             Self::NewSet => {
                 "A set has features with the same dates. It replaces a set with the same name."
             }
             Self::Units => "Type +20 for 20 more units, or -20 for fewer. Later terms change, too.",
             Self::Renew => "The set keeps its units until the new last day.",
             Self::RenewAll => {
-                "All sets keep their units until the new last day. A trial that is over stays over."
+                "Each contract that you renew keeps its units until the new last day. For a trial, choose “Leave as it is”."
             }
             Self::NextTerm => "The current term stays in force until the first day of this one.",
             Self::Replace => "This replaces the whole set, so keep the features that stay.",
@@ -105,7 +114,7 @@ impl OrderKind {
         (if set.is_empty() { label.to_owned() } else { format!("{label}: {set}") }, help)
     }
 
-    pub(super) fn fields(
+    pub(super) async fn fields(
         self,
         visit: &Visit,
         installation: &Installation,
@@ -123,6 +132,7 @@ impl OrderKind {
             || terms.iter().copied().find(|set| set.contract_end >= today).map_or_else(last, Ok);
         let mut fields = vec![visit.field("reference", "Order reference", "", Input::Required)];
         match self {
+            Self::Pair => fields.extend(pair_fields(visit, sets.is_empty(), today)),
             Self::NewSet => {
                 let name = if sets.is_empty() { "production" } else { "" };
                 fields.push(visit.field("name", "Set's name", name, Input::Required));
@@ -149,9 +159,12 @@ impl OrderKind {
                 }
             }
             Self::Renew => fields.extend(end_fields(visit, Some(last()?))),
-            Self::RenewAll => fields.extend(end_fields(visit, None)),
+            Self::RenewAll => {
+                fields.extend(end_fields(visit, None));
+                fields.extend(contract_fields(visit, sets, today));
+            }
             Self::Remove | Self::End => {}
-            Self::Undo => fields.push(visit.field("undo", "Order to undo", "", Input::Required)),
+            Self::Undo => fields.push(undo_field(visit, installation).await?),
             // A browser can't be given a file back, so the person corrects its text.
             Self::File => fields.push(match sets_text(visit) {
                 Ok(text) => FormField::new("sets", "Text of the sets file", &text, Input::Lines),
@@ -174,6 +187,7 @@ impl OrderKind {
         let mut contact_days = None;
         let mut customer = None;
         let changes = match self {
+            Self::Pair => parse_pair(visit)?.map(OrderChange::Put).into(),
             Self::NewSet => vec![OrderChange::Put(parse_set(visit, "name")?)],
             Self::NextTerm | Self::Replace => vec![OrderChange::Put(parse_set(visit, "set")?)],
             Self::Units => parse_units(visit)?,
@@ -182,11 +196,8 @@ impl OrderKind {
                 contract_end: Some(visit.parse("contract_end")?),
                 maintenance_until: Some(visit.parse("maintenance_until")?),
             }],
-            Self::RenewAll => vec![OrderChange::RenewAll {
-                contract_end: Some(visit.parse("contract_end")?),
-                maintenance_until: Some(visit.parse("maintenance_until")?),
-            }],
-            Self::Undo => vec![OrderChange::Undo(visit.fields.text("undo").to_owned())],
+            Self::RenewAll => vec![OrderChange::RenewAll(parse_renewal(visit)?)],
+            Self::Undo => vec![OrderChange::Undo(parse_undone(visit)?)],
             Self::End => vec![OrderChange::End],
             Self::Remove => vec![OrderChange::Remove(visit.parse("set")?)],
             Self::File => {
@@ -220,6 +231,10 @@ pub(super) fn locate_rejection(mut error: anyhow::Error, request: &OrderRequest)
             TermConflict::EndBeforeStart => {
                 format!("Type a later day. To shorten the current term, use “{replace}”")
             }
+            TermConflict::Undecided(contract) => {
+                rejection.field = format!("{CONTRACT_PREFIX}{contract}");
+                return error;
+            }
         };
         rejection.message = format!("{}. {advice}", rejection.message);
     }
@@ -233,6 +248,64 @@ pub(super) fn locate_rejection(mut error: anyhow::Error, request: &OrderRequest)
         Some(feature) => rename_field(error, "units", &format!("{UNITS_PREFIX}{feature}")),
         None => rename_field(error, "renew", "contract_end"),
     }
+}
+
+/// A contract that is in doubt has no default.
+fn contract_fields(visit: &Visit, sets: &[LicenseSet], today: Date) -> Vec<FormField> {
+    // The day is not typed yet, so any contract may be extended.
+    let last_day = sets.iter().map(|set| set.contract_end).fold(today, Date::max);
+    let field = |contract: Contract<'_>| {
+        let doubt = contract.doubt(sets, today, last_day.add_days(1).unwrap_or(last_day));
+        let renew = if doubt.is_some() {
+            &[("", "Choose…"), ("also", "Renew")][..]
+        } else {
+            &[("", "Renew")]
+        };
+        let choices = renew.iter().chain(&[("except", "Leave as it is")]);
+        let choices = choices.map(|(value, label)| (value.to_string(), label.to_string()));
+        let name = format!("{CONTRACT_PREFIX}{}", contract.name);
+        let label = format!("Contract {}", contract.name);
+        visit.field(&name, &label, "", Input::Choice(choices.collect())).with_hint(&join(doubt))
+    };
+    Contract::all(sets).into_iter().map(field).collect()
+}
+
+fn parse_renewal(visit: &Visit) -> Result<RenewalOfAll, Rejection> {
+    let fields = visit.fields.fields_except(&[]);
+    let contracts = |choice: &str| {
+        let chosen = fields.iter().filter(|(_, value)| value == choice);
+        let names = chosen.filter_map(|(field, _)| field.strip_prefix(CONTRACT_PREFIX));
+        names.map(str::parse).collect::<Result<_, _>>().map_err(|error| invalid("renew_all", error))
+    };
+    Ok(RenewalOfAll {
+        contract_end: Some(visit.parse("contract_end")?),
+        maintenance_until: Some(visit.parse("maintenance_until")?),
+        also: contracts("also")?,
+        except: contracts("except")?,
+    })
+}
+
+/// Lists the standing orders, the newest first.
+async fn undo_field(visit: &Visit, installation: &Installation) -> anyhow::Result<FormField> {
+    const LABEL_CHARACTERS_MAX: usize = 80;
+    let orders = visit.office.orders(installation.id).await?;
+    let undone = undone_references(&orders);
+    let mut choices = vec![(String::new(), "Choose…".to_owned())];
+    for order in orders.iter().rev().filter(|order| !undone.contains(&*order.reference)) {
+        let mut label = format!("{}: {}", order.reference, order.describe()?);
+        if let Some((end, _)) = label.char_indices().nth(LABEL_CHARACTERS_MAX) {
+            label.replace_range(end.., "…");
+        }
+        choices.push((order.reference.clone(), label));
+    }
+    Ok(visit.field("undo", "Order to undo", "", Input::Choice(choices)))
+}
+
+/// Keeps the spaces around the reference, by which two stored ones may differ.
+fn parse_undone(visit: &Visit) -> Result<String, Rejection> {
+    let mut fields = visit.fields.fields_except(&[]).into_iter();
+    let chosen = fields.find(|(name, text)| name == "undo" && !text.is_empty());
+    chosen.map(|(_, reference)| reference).ok_or_else(|| invalid("undo", "choose an order"))
 }
 
 pub(super) fn sets_file(visit: &Visit) -> Result<SetsFile, Rejection> {
@@ -249,177 +322,6 @@ fn sets_text(visit: &Visit) -> Result<String, Rejection> {
         return Err(invalid("file", expected));
     }
     file_text::decode(&bytes).map_err(|error| invalid("file", error))
-}
-
-/// The fields of a whole set. They begin with the values of `model`.
-fn set_fields(
-    visit: &Visit,
-    model: Option<&LicenseSet>,
-    starts: &str,
-    ends: [FormField; 2],
-) -> [FormField; 8] {
-    let field = |name, label, initial: fn(&LicenseSet) -> String, input| {
-        visit.field(name, label, &model.map(initial).unwrap_or_default(), input)
-    };
-    let kinds = [
-        ("production", "Production"),
-        ("backup", "Backup, for outages"),
-        ("burst", "Burst, paid by use"),
-    ];
-    let kinds = Input::Choice(kinds.map(|(kind, label)| (kind.into(), label.into())).into());
-    let features = |set: &LicenseSet| {
-        set.features.iter().map(|line| format!("{} {}\n", line.feature, line.units)).collect()
-    };
-    let [contract_end, maintenance_until] = ends;
-    [
-        field("kind", "Kind", |set| set.kind.to_string(), kinds),
-        field("features", "Features and units", features, Input::Lines)
-            .with_hint("one on each line, such as: asr.tier1 200"),
-        visit.field("starts", "First day", starts, Input::Date),
-        contract_end,
-        maintenance_until,
-        field(
-            "covers",
-            "Sites that a backup covers, or any",
-            |set| join(&set.covers),
-            Input::Optional,
-        ),
-        field("home", "Home site", |set| join(&set.home), Input::Optional).with_hint("optional"),
-        field(
-            "autonomy_s",
-            "Autonomy in seconds, or unlimited",
-            |set| join(set.autonomy_s.map(AutonomySeconds)),
-            Input::Optional,
-        )
-        .with_hint("optional"),
-    ]
-}
-
-fn end_fields(visit: &Visit, model: Option<&LicenseSet>) -> [FormField; 2] {
-    let contract_end = join(model.map(|set| set.contract_end));
-    let maintenance_until = join(model.map(|set| set.maintenance_until));
-    [
-        visit.field("contract_end", "Last day", &contract_end, Input::Date),
-        visit.field("maintenance_until", "Maintenance until", &maintenance_until, Input::Date),
-    ]
-}
-
-fn parse_set(visit: &Visit, name_field: &str) -> Result<LicenseSet, Rejection> {
-    let kind = match visit.fields.text("kind") {
-        "production" => SetKind::Production,
-        "backup" => SetKind::Backup,
-        "burst" => SetKind::Burst,
-        _ => return Err(invalid("kind", "expected production, backup or burst")),
-    };
-    let sites = visit.fields.text("covers").split([',', ' ']).filter(|site| !site.is_empty());
-    let lines = visit.fields.text("features").lines().filter(|line| !line.trim().is_empty());
-    let set = LicenseSet {
-        name: visit.parse(name_field)?,
-        kind,
-        features: lines.map(parse_feature).collect::<Result<_, _>>()?,
-        starts: visit.parse("starts")?,
-        contract_end: visit.parse("contract_end")?,
-        maintenance_until: visit.parse("maintenance_until")?,
-        covers: sites
-            .map(str::parse)
-            .collect::<Result<_, _>>()
-            .map_err(|error| invalid("covers", error))?,
-        home: visit.has_text("home").then(|| visit.parse("home")).transpose()?,
-        autonomy_s: visit
-            .has_text("autonomy_s")
-            .then(|| visit.parse("autonomy_s").map(|AutonomySeconds(seconds)| seconds))
-            .transpose()?,
-    };
-    check_set(&set)?;
-    Ok(set)
-}
-
-/// The office checks the set, too, but doesn't know the fields of the form.
-fn check_set(set: &LicenseSet) -> Result<(), Rejection> {
-    let alone = Entitlement {
-        format: FORMAT,
-        cluster: ClusterId::default(),
-        serial: 1,
-        issued: set.starts,
-        customer: "any".to_owned(),
-        contact_days: CONTACT_DAYS_MIN,
-        sets: vec![set.clone()],
-    };
-    alone.validate().map_err(|error| in_words_of_form(&error))
-}
-
-/// Names fields by their labels, and not by the keys of a sets file.
-fn in_words_of_form(error: &InvalidEntitlement) -> Rejection {
-    use InvalidEntitlement as Invalid;
-    match error {
-        Invalid::EndBeforeStart { starts, .. } => {
-            invalid("contract_end", format!("the last day is before the first day, {starts}"))
-        }
-        Invalid::BurstWithSites { .. } => invalid(
-            "kind",
-            "a burst set serves all sites: clear “Sites that a backup covers”, “Home site” and \
-             “Autonomy in seconds”",
-        ),
-        Invalid::BackupWithoutCovers { .. } => invalid(
-            "covers",
-            "a backup set needs the sites that it covers: type their names, or any",
-        ),
-        Invalid::ProductionWithCovers { .. } => {
-            invalid("covers", "only a backup set covers sites: clear this field, or change “Kind”")
-        }
-        Invalid::DuplicateCover { site, .. } => invalid("covers", format!("type {site} only once")),
-        Invalid::AnyWithOtherSites { .. } => {
-            invalid("covers", "type either any, or the names of sites")
-        }
-        Invalid::HomeIsCovered { site, .. } => invalid(
-            "covers",
-            format!("a set can't cover its own home: remove {site} here, or from “Home site”"),
-        ),
-        Invalid::AutonomyWithoutHome { .. } | Invalid::UnlimitedWithoutHome { .. } => invalid(
-            "autonomy_s",
-            "an autonomy needs a home: fill in “Home site”, or clear this field",
-        ),
-        Invalid::TimedBackupAutonomy { .. } => {
-            invalid("autonomy_s", "a backup set has no timed autonomy: type unlimited, or nothing")
-        }
-        Invalid::Autonomy { max, .. } => {
-            invalid("autonomy_s", format!("expected 1 to {max} seconds, or unlimited"))
-        }
-        Invalid::NoFeatures { .. } => {
-            invalid("features", "type at least one feature with its units")
-        }
-        Invalid::TooManyFeatures { max, .. } => {
-            invalid("features", format!("expected at most {max} features"))
-        }
-        Invalid::DuplicateFeature { feature, .. } => {
-            invalid("features", format!("{feature} is listed twice: add its units up in one line"))
-        }
-        Invalid::Units { feature, max, .. } => invalid(
-            "features",
-            format!("{feature} needs 1 to {max} units: to drop the feature, delete its line"),
-        ),
-        Invalid::Format { .. }
-        | Invalid::SerialZero
-        | Invalid::CustomerLength { .. }
-        | Invalid::CustomerNotPrintable { .. }
-        | Invalid::ContactDays { .. }
-        | Invalid::TooManySets { .. }
-        | Invalid::DuplicateSet { .. } => invalid("sets", error),
-    }
-}
-
-/// Reads `asr.tier1 200`, also as two cells from a spreadsheet, or with `=` or `:` between them.
-fn parse_feature(line: &str) -> Result<FeatureLine, Rejection> {
-    let malformed = || {
-        let line = quoted(line);
-        invalid("features", format!("expected a feature and a whole number in the line {line}"))
-    };
-    let separators = [' ', '\t', '=', ':'];
-    let (feature, units) = line.trim().split_once(separators).ok_or_else(malformed)?;
-    Ok(FeatureLine {
-        units: units.trim_matches(separators).parse().map_err(|_| malformed())?,
-        feature: feature.parse().map_err(|error| invalid("features", error))?,
-    })
 }
 
 fn parse_units(visit: &Visit) -> Result<Vec<OrderChange>, Rejection> {

@@ -1,16 +1,18 @@
 //! The steps of an order: choose its kind, fill in the form, read the preview, and place it.
 //!
-//! The preview carries the typed fields and a fingerprint of their effect. So any server can place
+//! The form carries the serial and the customer with which it was opened, so it undoes no colleague's order. The preview carries the typed fields and a fingerprint of their effect. So any server can place
 //! the order, but only as it was shown. A second submit gets the result of the first.
 
 use std::collections::BTreeSet;
 
 use leasehold_office::access::Permission::Sell;
+use leasehold_office::operations::delivery::Delivery;
 use leasehold_office::operations::orders::{
-    Delivery, OrderConditions, OrderPreview, PlacedOrder, PreviewLine,
+    OrderConditions, OrderPreview, PlacedOrder, PreviewLine,
 };
-use leasehold_office::store::codes::DEFAULT_VALID_DAYS;
+use leasehold_office::rejection::RejectionKind::Conflict;
 use leasehold_office::store::sales::{self, Installation};
+use leasehold_office::text::{name_key, quoted};
 use leasehold_pages::Column::Text;
 use leasehold_pages::{
     Block, Button, Cell, ConcernView, FormField, Input, Page, Section, Table, Tone, build_url,
@@ -28,11 +30,14 @@ pub(super) async fn page(visit: &Visit) -> anyhow::Result<Page> {
     let mut page = if visit.has_text("what") {
         let kind: OrderKind = visit.parse("what")?;
         let (heading, help) = kind.heading_and_help(visit.fields.text("set"));
-        let hidden = ["id", "what", "set"].map(|name| (name, visit.fields.text(name)));
+        let [serial, customer] =
+            [installation.serial.to_string(), installation.customer_id.to_string()];
+        let mut hidden = vec![("serial", serial.as_str()), ("customer", &customer)];
+        hidden.extend(["id", "what", "set"].map(|name| (name, visit.fields.text(name))));
         let form = visit.form(
             Sell,
             &hidden,
-            kind.fields(visit, &installation, &sets)?,
+            kind.fields(visit, &installation, &sets).await?,
             "Preview the order",
         );
         Page::new(
@@ -49,10 +54,11 @@ pub(super) async fn page(visit: &Visit) -> anyhow::Result<Page> {
 
 pub(super) async fn submit(visit: &Visit) -> anyhow::Result<Answer> {
     let Visit { office, fields, .. } = visit;
+    let (installation, _) = read_contract(visit).await?;
+    check_unchanged(visit, &installation).await?;
     if fields.has("edit") {
         return Ok(Answer::Page(page(visit).await?));
     }
-    let (installation, _) = read_contract(visit).await?;
     let kind: OrderKind = visit.parse("what")?;
     let request = kind.request(visit)?;
     let result = if fields.has("fingerprint") {
@@ -77,6 +83,31 @@ pub(super) async fn submit(visit: &Visit) -> anyhow::Result<Answer> {
     result.map(Answer::Page).map_err(|error| locate_rejection(error, &request))
 }
 
+/// Rejects a form that was opened before another order, or for another customer, and says what is new.
+async fn check_unchanged(visit: &Visit, installation: &Installation) -> anyhow::Result<()> {
+    let (serial, customer): (u64, i64) = (visit.number("serial")?, visit.number("customer")?);
+    let mut orders = visit.office.orders(installation.id).await?;
+    orders.retain(|order| order.serial > serial);
+    let own = name_key(visit.fields.text("reference"));
+    // The office answers a repeat.
+    if orders.iter().any(|order| name_key(&order.reference) == own) {
+        return Ok(());
+    }
+    let mut news = Vec::new();
+    if customer != installation.customer_id {
+        news.push(format!("it belongs to {} now", quoted(&installation.customer)));
+    }
+    for order in &orders {
+        news.push(format!("order {} was placed ({})", quoted(&order.reference), order.describe()?));
+    }
+    let message = format!(
+        "the installation has changed meanwhile: {}. Check your order against the current licenses",
+        news.join("; ")
+    );
+    anyhow::ensure!(news.is_empty(), Conflict.of("serial", message));
+    Ok(())
+}
+
 async fn read_contract(visit: &Visit) -> anyhow::Result<(Installation, Vec<LicenseSet>)> {
     let mut snapshot = visit.office.store.read().await?;
     let installation = sales::installation(&mut snapshot, visit.id()?).await?;
@@ -98,10 +129,16 @@ fn choice_page(installation: &Installation, sets: &[LicenseSet]) -> Page {
         [name.as_str().into(), Cell::buttons(buttons)]
     });
     let table = Table::new("changes", &[Text("Set"), Text("Order")], rows)
-        .with_empty_text("Licenses come in sets. Begin with a new set.");
+        .with_empty_text("Licenses come in sets. Begin with a production and a backup set.");
     let renew_all = (!sets.is_empty()).then_some(OrderKind::RenewAll);
-    let others =
-        renew_all.into_iter().chain([NewSet, File, ContactDays, OrderKind::Undo, OrderKind::End]);
+    let others = renew_all.into_iter().chain([
+        OrderKind::Pair,
+        NewSet,
+        File,
+        ContactDays,
+        OrderKind::Undo,
+        OrderKind::End,
+    ]);
     let others = Block::Buttons(others.map(|kind| button(kind, "")).collect());
     Page::new(
         installation_title(installation),
@@ -157,26 +194,22 @@ fn placed_page(visit: &Visit, installation: &Installation, placed: &PlacedOrder)
         placed.serial
     );
     let mut blocks = vec![Block::notice(Tone::Good, text)];
+    let warnings = placed.warnings.iter().filter(|_| placed.is_repeat);
+    blocks.extend(warnings.map(|text| Block::notice(Tone::Warn, to_sentence(text))));
+    let delivery = placed.delivery.to_string();
+    let delivery = to_sentence(delivery.trim_end_matches(':'));
     blocks.extend(match &placed.delivery {
-        Delivery::NextReport(_) => vec![Block::text(
-            "The cluster gets it within an hour, or at once with `leasehold cloud sync`.",
-        )],
-        Delivery::Reconciliation(_) => vec![Block::notice(
-            Tone::Warn,
-            "The cluster gets it only after support has cleared its flag `set back`.",
-        )],
+        Delivery::NextReport(_) | Delivery::NextFile(_) => vec![Block::Text(delivery)],
+        Delivery::Reconciliation(_) => vec![Block::notice(Tone::Warn, delivery)],
         Delivery::Enrollment | Delivery::Migration(None) => vec![
-            Block::text("The cluster that enrolls gets it."),
+            Block::Text(delivery),
             Block::Buttons(vec![Button::link(
                 "Make an activation code…",
                 format!("/code?id={}", installation.id),
             )]),
         ],
         Delivery::Migration(Some(code)) => vec![
-            Block::Text(format!(
-                "The customer must migrate, with this activation code. It is valid for \
-                 {DEFAULT_VALID_DAYS} days, and replaces any earlier one. Copy it before you leave this page."
-            )),
+            Block::Text(delivery + " Copy it before you leave this page."),
             Block::Verbatim(code.to_string()),
         ],
     });

@@ -47,6 +47,7 @@ pub(super) async fn answer_report(
         }
         result => result?,
     };
+    let warning = if outcome == "repeated" { office.reply_warning(cluster).await? } else { None };
     let (owner, outcome) = office.record_report_file(cluster, outcome).await?;
     let (tone, meaning) = match outcome.as_str() {
         "accepted" => (Tone::Good, "is accepted"),
@@ -63,6 +64,7 @@ pub(super) async fn answer_report(
         let text = "The report is not from the installation that you had open, but from this one.";
         blocks.push(Block::notice(Tone::Warn, text));
     }
+    blocks.extend(warning.map(|text| Block::notice(Tone::Warn, to_sentence(&text))));
     if needs_reply {
         blocks.push(Block::text(
             "Send the reply to the customer, who runs `leasehold cloud import`.",

@@ -43,8 +43,8 @@ impl Recovery for RecoveryService {
         _request: Request<v1::SaveBackupRequest>,
     ) -> Result<Response<v1::SaveBackupResponse>, Status> {
         self.require_production()?;
-        let NodeContext { node, consensus, clock, .. } = self.context.clone();
-        if consensus.read(|replica| replica.divergence_detector.is_diverged(node)) {
+        let context = self.context.clone();
+        if context.consensus.read(|replica| replica.divergence_detector.is_diverged(context.node)) {
             return Err(Status::failed_precondition(
                 "the ledger of this node differs from the others': save the backup at another node",
             ));
@@ -52,7 +52,7 @@ impl Recovery for RecoveryService {
         let has_leader = self.context.leader_with_quorum().await.is_some();
         // Encoding a large ledger takes too long for a thread that runs Raft.
         let saved = tokio::task::spawn_blocking(move || {
-            let backup = consensus.capture_backup(clock.wall_ms()).ok_or_else(not_bootstrapped)?;
+            let backup = leasehold_node::backups::capture(&context).ok_or_else(not_bootstrapped)?;
             let warnings = backup_warnings(&backup, has_leader);
             Ok(v1::SaveBackupResponse { backup: backup.to_bytes()?.into(), warnings })
         });

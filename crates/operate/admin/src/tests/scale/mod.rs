@@ -90,7 +90,7 @@ fn a_backup_of_a_large_cluster() {
     let header = BackupHeader { cluster, node, term: 1, index: 1, saved_unix_ms: 0, level };
     for _ in 0..5 {
         let began = thread_cpu_time();
-        let backup = Backup { header, ledger: ledger.without_allocations() };
+        let backup = Backup { header, ledger: ledger.without_allocations(), authorities: None };
         let copy_time = thread_cpu_time() - began;
         let bytes = backup.to_bytes().unwrap();
         Backup::from_bytes(&bytes).unwrap();

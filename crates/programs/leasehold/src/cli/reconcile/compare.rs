@@ -11,7 +11,7 @@ use leasehold_display::{format_list, set_kind_name};
 use leasehold_wire::v1;
 use serde::Serialize;
 
-use super::statement::{Amounts, COUNTERS, Item, Statement, add};
+use super::statement::{Amounts, COUNTERS, Item, Statement, Uncompared, UncomparedLine, add};
 
 /// The index of the one counter that is no sum, and so can't be billed late.
 const PEAK: usize = COUNTERS.len() - 1;
@@ -27,17 +27,21 @@ pub(super) enum Outcome {
     /// A late report explains the line.
     Late,
     Differs,
+    /// The cluster can't tell whether the line is right.
+    NotChecked,
 }
 
 #[derive(Debug, Serialize)]
 pub(super) struct ComparedLine {
     pub(super) month: String,
-    pub(super) period: &'static str,
+    pub(super) period: String,
     pub(super) feature: String,
     pub(super) kind: String,
     pub(super) set: Option<String>,
     pub(super) result: Outcome,
     pub(super) text: String,
+    #[serde(skip)]
+    pub(super) billed: Amounts,
 }
 
 impl From<v1::UsageByMonthResponse> for ClusterCounts {
@@ -120,11 +124,24 @@ impl ClusterCounts {
     }
 }
 
-/// The work that no statement so far has billed.
+/// An item's work that the statements at hand have not billed.
+#[derive(Clone, Copy, Default)]
 struct OpenWork {
-    amounts: BTreeMap<Item, Amounts>,
-    /// Otherwise, it has all work of earlier months, because the statements that have billed them are not at hand.
-    is_exact: bool,
+    certain: Amounts,
+    /// Statements that are not at hand may have billed this.
+    doubtful: Amounts,
+}
+
+impl OpenWork {
+    fn bill(&mut self, amounts: Amounts) {
+        for ((certain, doubtful), amount) in
+            self.certain.iter_mut().zip(&mut self.doubtful).zip(amounts)
+        {
+            let of_certain = amount.min(*certain);
+            *certain = certain.saturating_sub(of_certain);
+            *doubtful = doubtful.saturating_sub(amount.saturating_sub(of_certain)).max(0);
+        }
+    }
 }
 
 /// # Errors
@@ -136,7 +153,7 @@ pub(super) fn compare(
 ) -> anyhow::Result<Vec<ComparedLine>> {
     statements.sort_by_key(|statement| (statement.is_by_set, statement.month));
     let mut lines = Vec::new();
-    let mut open = OpenWork { amounts: BTreeMap::new(), is_exact: false };
+    let mut open = BTreeMap::<Item, OpenWork>::new();
     let mut previous = None;
     for statement in &statements {
         let Statement { is_by_set, month: first_day, .. } = *statement;
@@ -146,24 +163,34 @@ pub(super) fn compare(
             "two files have the statement of {month}"
         );
         if previous != Some((is_by_set, first_day.saturating_sub(1.month()))) {
-            open = OpenWork {
-                amounts: counts.sum(is_by_set, |other| other < month.as_str()),
-                is_exact: false,
+            let start = |(item, amounts)| {
+                let mut work = OpenWork::default();
+                *if statement.is_first { &mut work.certain } else { &mut work.doubtful } = amounts;
+                (item, work)
             };
+            open = counts
+                .sum(is_by_set, |other| other < month.as_str())
+                .into_iter()
+                .map(start)
+                .collect();
         }
         previous = Some((is_by_set, first_day));
-        let line = |period, item: &Item, (result, text)| {
-            let Item { set, feature, kind } = item.clone();
-            ComparedLine { month: month.clone(), period, feature, kind, set, result, text }
+        let line = |period: &str, item: &Item, billed, (result, text)| {
+            let (Item { set, feature, kind }, period) = (item.clone(), period.to_owned());
+            ComparedLine { month: month.clone(), period, feature, kind, set, result, text, billed }
         };
         for (item, billed) in &statement.earlier {
-            let open_amounts = open.amounts.entry(item.clone()).or_default();
-            lines.push(line("earlier", item, judge_earlier(*billed, *open_amounts, open.is_exact)));
-            add(open_amounts, billed.map(i64::saturating_neg));
+            let work = open.entry(item.clone()).or_default();
+            lines.push(line("earlier", item, *billed, judge_earlier(*billed, *work)));
+            work.bill(*billed);
         }
-        if !open.is_exact && !statement.is_unreported {
+        if statement.last_report.is_none() {
             // The vendor had all older work, except perhaps that without a day.
-            open = OpenWork { amounts: counts.sum(is_by_set, str::is_empty), is_exact: true };
+            let undated = counts.sum(is_by_set, str::is_empty);
+            for (item, OpenWork { doubtful, .. }) in &mut open {
+                let undated = undated.get(item).copied().unwrap_or_default();
+                *doubtful = std::array::from_fn(|index| doubtful[index].min(undated[index]));
+            }
         }
         let counted = counts.sum(is_by_set, |other| other == month);
         // In any time zone, these days were over when the cluster last reported.
@@ -174,12 +201,16 @@ pub(super) fn compare(
             let (billed, counted) =
                 (statement.this_month.get(item), counted.get(item).copied().unwrap_or_default());
             let reported =
-                statement.is_unreported.then(|| reported.get(item).copied().unwrap_or_default());
-            lines.push(line("this month", item, judge_month(billed.copied(), counted, reported)));
+                statement.last_report.map(|_| reported.get(item).copied().unwrap_or_default());
+            let verdict = judge_month(billed.copied(), counted, reported);
             let billed = billed.copied().unwrap_or_default();
+            lines.push(line("this month", item, billed, verdict));
             let rest =
                 std::array::from_fn(|index| counted[index].saturating_sub(billed[index]).max(0));
-            add(open.amounts.entry(item.clone()).or_default(), rest);
+            add(&mut open.entry(item.clone()).or_default().certain, rest);
+        }
+        for UncomparedLine { period, item, amounts, cause } in &statement.uncompared {
+            lines.push(line(period, item, *amounts, judge_uncompared(*amounts, cause, statement)));
         }
     }
     lines.sort_by(|left, right| left.month.cmp(&right.month));
@@ -209,7 +240,7 @@ fn judge_month(
         (
             Outcome::Late,
             format!(
-                "late: {figures}. The rest was reported after the month was closed, and comes as `earlier`"
+                "late: {figures}. The rest may have been reported after the month was closed, and then comes as `earlier`"
             ),
         )
     } else {
@@ -221,26 +252,59 @@ fn judge_month(
     }
 }
 
-fn judge_earlier(billed: Amounts, open: Amounts, is_exact: bool) -> (Outcome, String) {
-    let is_too_high = |index: usize| index != PEAK && billed[index] > open[index].max(0);
-    if (0..PEAK).any(is_too_high) {
-        (
-            Outcome::Differs,
-            format!("DIFFERS: {} from earlier months", describe(billed, open, "open", is_too_high)),
-        )
-    } else if billed[..PEAK] == open[..PEAK] {
+fn judge_earlier(billed: Amounts, OpenWork { certain, doubtful }: OpenWork) -> (Outcome, String) {
+    let mut most = certain;
+    add(&mut most, doubtful);
+    // A peak is never billed late.
+    most[PEAK] = 0;
+    let is_too_high = |index: usize| billed[index] > most[index].max(0);
+    if (0..COUNTERS.len()).any(is_too_high) {
+        let figures = describe(billed, most, "open", is_too_high);
+        (Outcome::Differs, format!("DIFFERS: {figures} from earlier months"))
+    } else if billed.iter().any(|amount| *amount < 0) {
+        not_checked(billed, "only the vendor knows the cause of a credit")
+    } else if (0..PEAK).any(|index| billed[index] > certain[index]) {
+        not_checked(billed, "an earlier statement may have billed it, so add the statements before")
+    } else if billed[..PEAK] == certain[..PEAK] {
         (Outcome::Matches, "matches the work that earlier statements lack".to_owned())
-    } else if billed.iter().all(|amount| *amount <= 0) {
-        (Outcome::Late, "late: a credit for an earlier statement".to_owned())
-    } else if is_exact {
-        (Outcome::Late, "late: a part of the work that earlier statements lack".to_owned())
     } else {
-        (
-            Outcome::Late,
-            "late: work of earlier months. To check its amount, add the statements before"
-                .to_owned(),
-        )
+        (Outcome::Late, "late: a part of the work that earlier statements lack".to_owned())
     }
+}
+
+fn judge_uncompared(
+    billed: Amounts,
+    cause: &Uncompared,
+    statement: &Statement,
+) -> (Outcome, String) {
+    match cause {
+        Uncompared::OtherCluster(id) if id.is_empty() => not_checked(billed, "it names no cluster"),
+        Uncompared::OtherCluster(id) => not_checked(billed, &format!("it is for the cluster {id}")),
+        Uncompared::Accounts([one, other]) => (
+            Outcome::NotChecked,
+            format!("NOT CHECKED: who is billed, because lines name both {one} and {other}"),
+        ),
+        Uncompared::Empty => not_checked(billed, "the vendor writes no such line"),
+        Uncompared::Unreported => {
+            let day = format_list(statement.last_report);
+            (Outcome::Late, format!("late: the vendor's last report was of {day}"))
+        }
+        Uncompared::Undelivered => (
+            Outcome::Late,
+            "late: an order had not arrived, so you may pay twice for that day".to_owned(),
+        ),
+    }
+}
+
+fn not_checked(billed: Amounts, cause: &str) -> (Outcome, String) {
+    (Outcome::NotChecked, format!("NOT CHECKED: {}, because {cause}", describe_amounts(billed)))
+}
+
+/// Such as `recognitions 105, syntheses 7`.
+pub(super) fn describe_amounts(amounts: Amounts) -> String {
+    let named = COUNTERS.iter().zip(amounts).filter(|(_, amount)| *amount != 0);
+    let text = format_list(named.map(|(name, amount)| format!("{name} {amount}")));
+    if text.is_empty() { "no work".to_owned() } else { text }
 }
 
 /// Such as `recognitions 105 billed and 100 counted`.
@@ -258,8 +322,10 @@ fn describe(
 
 #[cfg(test)]
 mod tests {
-    use super::Outcome::{Differs, Late, Matches};
+    use super::Outcome::{Differs, Late, Matches, NotChecked};
     use super::*;
+
+    const MARK: &str = ",0,0,0,2026-03-20T08:00:00Z";
 
     /// The cluster has counted 100 in each month. A statement is its month, and its lines as `PERIOD,RECOGNITIONS`.
     fn outcomes(statements: &[(u8, &[&str])]) -> Vec<Outcome> {
@@ -278,7 +344,7 @@ mod tests {
             let text = format!(
                 "month,cluster,feature,kind,period,recognitions,syntheses,cpa_results,not_reported_since\n{lines}"
             );
-            Statement::parse(&text, "c").unwrap()
+            Statement::parse(&text, "c", None).unwrap()
         });
         compare(statements.collect(), &counts, &days)
             .unwrap()
@@ -289,20 +355,24 @@ mod tests {
 
     #[test]
     fn late_work_is_carried_forward_and_billed_only_once() {
-        let (february, march) = ((2, &["this month,100"][..]), (3, &["this month,93", ",0"][..]));
+        let (february, march) = ((2, &["this month,100"][..]), (3, &["this month,93", MARK][..]));
         let april: &[&str] = &["earlier,7", "this month,100"];
-        assert_eq!(outcomes(&[(4, april), february, march]), [Matches, Late, Matches, Matches]);
-        assert_eq!(outcomes(&[(4, april)]), [Late, Matches]);
-        assert_eq!(outcomes(&[february, march, (4, &["earlier,8", "this month,100"])])[2], Differs);
+        assert_eq!(
+            outcomes(&[(4, april), february, march]),
+            [Matches, Late, Late, Matches, Matches]
+        );
+        assert_eq!(outcomes(&[(4, april)]), [NotChecked, Matches]);
+        assert_eq!(outcomes(&[(2, &["earlier,100", "this month,100"])]), [NotChecked, Matches]);
+        assert_eq!(outcomes(&[february, march, (4, &["earlier,8", "this month,100"])])[3], Differs);
         assert_eq!(outcomes(&[(3, &["this month,100"]), (4, april)])[1], Differs);
     }
 
     #[test]
     fn work_from_before_the_last_report_is_not_late() {
-        for mark in [",0,0,0,2026-03-20T08:00:00Z", ",0,0,0,20.03.2026 08:00"] {
-            assert_eq!(outcomes(&[(3, &["this month,60", mark])]), [Late]);
-            assert_eq!(outcomes(&[(3, &["this month,59", mark])]), [Differs]);
-            assert_eq!(outcomes(&[(3, &[mark])]), [Differs]);
+        for mark in [MARK, ",0,0,0,20.03.2026 08:00"] {
+            assert_eq!(outcomes(&[(3, &["this month,60", mark])]), [Late, Late]);
+            assert_eq!(outcomes(&[(3, &["this month,59", mark])]), [Differs, Late]);
+            assert_eq!(outcomes(&[(3, &[mark])]), [Differs, Late]);
         }
     }
 
@@ -311,10 +381,50 @@ mod tests {
         for lines in [
             &["this month,101"][..],
             &["this month,99"],
-            &["undelivered,0"],
+            &["undelivered 2026-02-03,0"],
             &["this month,100"; 2],
         ] {
-            assert_eq!(outcomes(&[(2, lines)]), [Differs], "{lines:?}");
+            assert_eq!(outcomes(&[(2, lines)])[0], Differs, "{lines:?}");
+        }
+    }
+
+    /// The License Node wrote this statement, for a cluster that had counted the same.
+    const STATEMENT: &str = include_str!("statement.csv");
+
+    fn all_match(lines: &[Vec<String>], cluster: &str, counts: &ClusterCounts) -> bool {
+        let text = String::from_iter(lines.iter().map(|cells| cells.join(",") + "\r\n"));
+        let statements = Statement::parse(&text, cluster, None);
+        let compared = statements.and_then(|it| compare(it, counts, &ClusterCounts::default()));
+        compared.is_ok_and(|lines| lines.iter().all(|line| matches!(line.result, Matches | Late)))
+    }
+
+    #[test]
+    fn no_changed_cell_and_no_changed_line_passes() {
+        let cells = |line: &str| Vec::from_iter(line.split(',').map(str::to_owned));
+        let lines = Vec::from_iter(STATEMENT.trim_start_matches('\u{feff}').lines().map(cells));
+        let mut counts = ClusterCounts::default();
+        for line in &lines[1..] {
+            let kind = v1::SetKind::from_str_name(&format!("SET_KIND_{}", line[6].to_uppercase()));
+            let amounts = [8, 9, 10, 13, 15, 14].map(|column| line[column].parse().unwrap());
+            counts.add(&line[0], Some(&line[12]), &line[5], kind.unwrap(), amounts);
+        }
+        let cluster = &lines[1][4];
+        assert!(all_match(&lines, cluster, &counts));
+        let others = ["", "0", "1", "-1", "5000000", "earlier", "backup", "2020-01", "other"];
+        for (row, line) in lines.iter().enumerate().skip(1) {
+            let mut changes = vec![Vec::new(), vec![line.clone(); 2]];
+            for (column, cell) in line.iter().enumerate() {
+                let is_other = |other: &&str| other != cell && (cell != "0" || !other.is_empty());
+                for other in others.into_iter().filter(is_other) {
+                    let mut changed = line.clone();
+                    changed[column] = other.to_owned();
+                    changes.extend([vec![changed.clone()], vec![line.clone(), changed]]);
+                }
+            }
+            for change in changes {
+                let changed = [&lines[..row], &change, &lines[row + 1..]].concat();
+                assert!(!all_match(&changed, cluster, &counts), "line {row}: {change:?}");
+            }
         }
     }
 }

@@ -155,7 +155,7 @@ impl Installation {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_administrator_leaves_under_load_and_older_copies_of_the_folder_are_useless() {
-    let cluster = Installation::start().await;
+    let mut cluster = Installation::start().await;
     let engines = cluster.start_calls().await;
     cluster.keep_copy("eves");
     cluster.status_as_eve("eves").await.assert_exit(0, "");
@@ -200,6 +200,17 @@ async fn an_administrator_leaves_under_load_and_older_copies_of_the_folder_are_u
     eve.assert_exit(1, "an authority that the node does not trust");
     assert!(!cluster.operate("status").await.stdout.contains("is back"));
     finish_calls(engines).await;
+
+    cluster.operate("backup save new.backup").await.assert_exit(0, "");
+    cluster.nodes.clear();
+    for (folder, exit, expected) in
+        [("eves", 1, "from before a rotation"), ("cluster", 0, "is intact")]
+    {
+        let config = format!("{folder}/nodes/{}/node.toml", cluster.hosts[0]);
+        let restore =
+            cluster.run(&format!("backup restore new.backup --config {config} --dry-run")).await;
+        restore.assert_exit(exit, expected);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
