@@ -20,7 +20,8 @@ pub(crate) fn parse_name(field: &str, text: &str) -> anyhow::Result<String> {
 }
 
 fn normalize(text: &str) -> String {
-    Vec::from_iter(text.split_whitespace()).join(" ").nfc().collect()
+    let text = Vec::from_iter(text.split_whitespace()).join(" ");
+    if text.is_ascii() { text } else { text.nfc().collect() }
 }
 
 /// Names or references with the same key are the same. Word processors replace hyphens by dashes.
@@ -34,7 +35,7 @@ pub(crate) fn search_key(text: &str) -> String {
     if key.is_ascii() { key } else { key.nfkd().filter(|sign| !is_combining_mark(*sign)).collect() }
 }
 
-/// A pattern for `lower(…) LIKE`, which all texts with the same [`name_key`] match, and few others.
+/// A pattern for a `LIKE` that ignores case, which all texts with the same [`name_key`] match, and few others.
 pub(crate) fn like_pattern(text: &str) -> String {
     let key = name_key(text);
     format!("%{}%", Vec::from_iter(key.split(|sign: char| !sign.is_ascii_alphanumeric())).join("%"))

@@ -2,7 +2,10 @@
 //!
 //! SQLite and PostgreSQL know neither the case of other alphabets nor accents. So they only narrow the search.
 
+use sqlx::AssertSqlSafe;
+
 use super::Connection;
+use super::postgres::is_postgres;
 use super::sales::Customer;
 use crate::rejection::RejectionKind::Conflict;
 use crate::text::{like_pattern, name_key, quoted};
@@ -11,22 +14,24 @@ pub(crate) async fn customers_called(
     connection: &mut Connection,
     typed: &str,
 ) -> sqlx::Result<Vec<String>> {
-    spellings(connection, "SELECT name FROM customers WHERE lower(name) LIKE $1", typed).await
+    spellings(connection, ["customers", "name"], typed).await
 }
 
 pub(crate) async fn references_like(
     connection: &mut Connection,
     typed: &str,
 ) -> sqlx::Result<Vec<String>> {
-    let sql = "SELECT reference FROM orders WHERE lower(reference) LIKE $1";
-    spellings(connection, sql, typed).await
+    spellings(connection, ["orders", "reference"], typed).await
 }
 
 async fn spellings(
     connection: &mut Connection,
-    sql: &'static str,
+    [table, column]: [&'static str; 2],
     typed: &str,
 ) -> sqlx::Result<Vec<String>> {
+    // SQLite's `LIKE` ignores the case of ASCII letters, in a fraction of the time that `lower` takes.
+    let like = if is_postgres(connection) { "ILIKE" } else { "LIKE" };
+    let sql = AssertSqlSafe(format!("SELECT {column} FROM {table} WHERE {column} {like} $1"));
     let query = sqlx::query_scalar(sql).bind(like_pattern(typed));
     let (mut found, key): (Vec<String>, _) = (query.fetch_all(connection).await?, name_key(typed));
     found.retain(|stored| name_key(stored) == key);
