@@ -63,7 +63,7 @@ def test_a_merger_leaves_each_customers_part_of_a_closed_statement(node):
 
 def test_a_near_duplicate_and_a_misspelled_legacy_feature_get_warnings(node):
     assert "warnings" not in node.post("/customers", {"name": "Big Bank"})
-    twin = node.post("/customers", {"name": "big bank "})
+    twin = node.post("/customers", {"name": "Big-Bank"})
     assert "Big Bank" in twin["warnings"][0]
     legacy = order(sets=[license_set(features=[{"feature": "asr.teir1", "units": 1}])])
     added = node.post("/installations", {"customer_id": twin["id"], "name": "a", "legacy": legacy})

@@ -37,7 +37,8 @@ impl Forecast {
 
     /// A call that switches its units may also lose the race for them, and keep its old ones.
     fn allows(&self, lost_calls: u64, spare_units: u64) -> bool {
-        let uncovered = self.impact.unreplaced_units();
+        // A call outlasts the wait for its own frozen units.
+        let uncovered = self.impact.unreplaced_units().saturating_sub(self.unfrozen);
         let uncertain = self.held_back + self.impact.switching;
         let spare = self.spare_units_with(self.unfrozen);
         (uncovered.saturating_sub(uncertain)..=uncovered).contains(&lost_calls)
