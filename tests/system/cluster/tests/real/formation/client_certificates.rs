@@ -60,18 +60,14 @@ async fn after_the_end_of_a_certificate_each_command_names_it_as_the_cause() {
         ),
         ("explain asr.tier1 --client engine", "REJECTED\nengines of engine can't connect"),
         ("explain asr.tier1", "GRANTED, but not to all"),
+        ("denials", "certificate expired"),
     ] {
         wait_until(cause, TIMEOUT, async || {
             operate(&deployment, command).await.stdout.contains(cause).then_some(())
         })
         .await;
     }
-    // Only now can the engines tell a node of their denied callers.
     issue(&deployment, "engine=engine --out engine").await;
-    wait_until("the denials have their cause", TIMEOUT, async || {
-        operate(&deployment, "denials").await.stdout.contains("certificate expired").then_some(())
-    })
-    .await;
     engines.stop().await;
 }
 
