@@ -200,7 +200,9 @@ fn text(response: &v1::ListDenialsResponse, totals: DenialTotals) -> String {
     let v1::ListDenialsResponse { lost_calls, denials, silent_nodes, .. } = response;
     if lost_calls.is_empty() && denials.is_empty() {
         let nodes = if silent_nodes.is_empty() { "nodes" } else { "nodes that answered" };
-        return format!("the {nodes} know of no such denial; {OLDER_DENIALS_NOTE}\n");
+        let is_uncertain = response.are_denials_uncertain || response.are_lost_calls_uncertain;
+        let doubt = if is_uncertain { ", but may have missed some" } else { "" };
+        return format!("the {nodes} know of no such denial{doubt}; {OLDER_DENIALS_NOTE}\n");
     }
     let (lost, ended): (Vec<_>, Vec<_>) = lost_calls.iter().partition(|call| is_lost_call(call));
     let denied_heading = if lost_calls.is_empty() { "" } else { "callers that were denied:\n" };
