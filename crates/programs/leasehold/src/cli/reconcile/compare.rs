@@ -11,7 +11,7 @@ use leasehold_display::{format_list, set_kind_name};
 use leasehold_wire::v1;
 use serde::Serialize;
 
-use super::statement::{Amounts, COUNTERS, Item, Statement, Uncompared, UncomparedLine, add};
+use super::statement::{Amounts, COUNTERS, Item, Statement, UncomparedCause, UncomparedLine, add};
 
 /// The index of the one counter that is no sum, and so can't be billed late.
 const PEAK: usize = COUNTERS.len() - 1;
@@ -274,22 +274,26 @@ fn judge_earlier(billed: Amounts, OpenWork { certain, doubtful }: OpenWork) -> (
 
 fn judge_uncompared(
     billed: Amounts,
-    cause: &Uncompared,
+    cause: &UncomparedCause,
     statement: &Statement,
 ) -> (Outcome, String) {
     match cause {
-        Uncompared::OtherCluster(id) if id.is_empty() => not_checked(billed, "it names no cluster"),
-        Uncompared::OtherCluster(id) => not_checked(billed, &format!("it is for the cluster {id}")),
-        Uncompared::Accounts([one, other]) => (
+        UncomparedCause::OtherCluster(id) if id.is_empty() => {
+            not_checked(billed, "it names no cluster")
+        }
+        UncomparedCause::OtherCluster(id) => {
+            not_checked(billed, &format!("it is for the cluster {id}"))
+        }
+        UncomparedCause::Accounts([one, other]) => (
             Outcome::NotChecked,
             format!("NOT CHECKED: who is billed, because lines name both {one} and {other}"),
         ),
-        Uncompared::Empty => not_checked(billed, "the vendor writes no such line"),
-        Uncompared::Unreported => {
+        UncomparedCause::Empty => not_checked(billed, "the vendor writes no such line"),
+        UncomparedCause::Unreported => {
             let day = format_list(statement.last_report);
             (Outcome::Late, format!("late: the vendor's last report was of {day}"))
         }
-        Uncompared::Undelivered => (
+        UncomparedCause::Undelivered => (
             Outcome::Late,
             "late: an order had not arrived, so you may pay twice for that day".to_owned(),
         ),

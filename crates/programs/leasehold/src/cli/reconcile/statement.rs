@@ -50,11 +50,11 @@ pub(super) struct UncomparedLine {
     pub(super) period: String,
     pub(super) item: Item,
     pub(super) amounts: Amounts,
-    pub(super) cause: Uncompared,
+    pub(super) cause: UncomparedCause,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Uncompared {
+pub(super) enum UncomparedCause {
     /// It is empty if the line names no cluster.
     OtherCluster(String),
     /// This cluster's lines have both of these customers or installations.
@@ -172,7 +172,7 @@ impl Statement {
             period: String::new(),
             item: Item::default(),
             amounts: Amounts::default(),
-            cause: Uncompared::Accounts(accounts.into()),
+            cause: UncomparedCause::Accounts(accounts.into()),
         }));
         for line in lines {
             let (amounts, period) = (line.amounts(), line.period.clone());
@@ -180,8 +180,8 @@ impl Statement {
             let item = Item { set, feature: line.feature.clone(), kind: line.kind.clone() };
             let is_mark = amounts == Amounts::default();
             let cause = match (period.as_str(), line.last_report.as_str()) {
-                _ if line.cluster != cluster => Uncompared::OtherCluster(line.cluster.clone()),
-                ("this month" | "earlier", "") if is_mark => Uncompared::Empty,
+                _ if line.cluster != cluster => UncomparedCause::OtherCluster(line.cluster.clone()),
+                ("this month" | "earlier", "") if is_mark => UncomparedCause::Empty,
                 (period @ ("this month" | "earlier"), "") => {
                     let table =
                         if period == "earlier" { &mut self.earlier } else { &mut self.this_month };
@@ -190,7 +190,7 @@ impl Statement {
                     continue;
                 }
                 (period, "") if is_mark && period.starts_with("undelivered ") => {
-                    Uncompared::Undelivered
+                    UncomparedCause::Undelivered
                 }
                 (period, "") => {
                     bail!("`{period}` is no period: expected `this month` or `earlier`")
@@ -202,7 +202,7 @@ impl Statement {
                             "not_reported_since is `{since}`: expected a day such as 2026-11-30"
                         )
                     })?);
-                    Uncompared::Unreported
+                    UncomparedCause::Unreported
                 }
                 (_, since) => bail!(
                     "a line with work has `{since}` in not_reported_since: its cells have moved"
